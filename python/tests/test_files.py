@@ -184,6 +184,13 @@ class FilesTest(DaemonTest):
         self.assertEqual(self.proxy.count("GET /v1/jobs"), 2)
         self.assertEqual(read_tree(self.source), TREE)
 
+    def test_a_download_does_not_replace_a_special_file(self) -> None:
+        self.store.put(1, b"model")
+        os.mkfifo(self.out / "pipe")
+        with self.assertRaisesRegex(FileExistsError, "device, pipe or socket"):
+            self.store.download(self.out / "pipe")
+        self.assertTrue((self.out / "pipe").is_fifo())
+
     def test_an_archive_cannot_write_outside_its_folder(self) -> None:
         paths = [
             (name, tarfile.REGTYPE) for name in ("../../escaped", "a/../../../escaped", str(self.out / "escaped"), ".")

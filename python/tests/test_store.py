@@ -83,10 +83,11 @@ class StoreTest(DaemonTest):
         with self.assertRaises(TooLarge):
             self.store.put(1, bytes(32 << 20))
 
-    def test_a_metric_that_is_not_finite_is_left_out(self) -> None:
-        for number, metric in enumerate((math.nan, -math.inf), 1):
+    def test_a_metric_that_is_not_finite_is_sent_and_not_ranked(self) -> None:
+        for number, metric in enumerate((math.nan, math.inf, -math.inf), 1):
             with self.assertLogs("checkpoint_store", "WARNING"):
                 self.assertIsNone(self.store.put(number, b"model", metric=metric).metric)
+            self.assertEqual(self.proxy.count(f"PUT /v1/jobs/{self.job}/checkpoints/{number}?metric={metric}"), 1)
 
     def test_bad_input_is_refused_with_a_remedy_before_any_request(self) -> None:
         store: Any = self.store
@@ -114,8 +115,8 @@ class StoreTest(DaemonTest):
         with patch.dict("os.environ", {"CHECKPOINT_STORE_JOB": "b", "CHECKPOINT_STORE_URL": "http://localhost:2"}):
             stores = [Store("a", "http://localhost:1"), Store()]
         with patch.dict("os.environ", clear=True):
-            stores.append(Store())
-        expected = [("a", "http://localhost:1"), ("b", "http://localhost:2"), ("job", "http://127.0.0.1:9465")]
+            stores.append(Store("c"))
+        expected = [("a", "http://localhost:1"), ("b", "http://localhost:2"), ("c", "http://127.0.0.1:9465")]
         self.assertEqual([(store.job, store.url) for store in stores], expected)
 
 

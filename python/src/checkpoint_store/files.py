@@ -8,11 +8,13 @@ from __future__ import annotations
 import errno
 import hashlib
 import io
+import logging
 import os
 import shutil
 import stat
 import tarfile
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
@@ -47,7 +49,11 @@ LOGS = [
     "stdout",
     "stderr",
 ]
+# Where files are moved that are in the way of restored ones. `push_to_hub` ignores such a name.
+ASIDE_FOLDER = "_set-aside"
 _EXCLUDE_IT = f"leave it out with exclude= or {EXCLUDE_VARIABLE}"
+
+_log = logging.getLogger("checkpoint_store")
 
 
 @dataclass(frozen=True)
@@ -117,6 +123,20 @@ def write(path: Path, pieces: Iterable[bytes], folder: bool) -> int:
         size = _unpack(staged, pieces) if folder else _write_file(staged, pieces)
         staged.replace(path)
     return size
+
+
+def set_aside(folder: Path, paths: list[Path]) -> None:
+    """Move `paths` to a new place below their `folder`. Nothing deletes them: they may be another job's."""
+    if not paths:
+        return
+    (folder / ASIDE_FOLDER).mkdir(exist_ok=True)
+    aside = Path(tempfile.mkdtemp(dir=folder / ASIDE_FOLDER, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())))
+
+    names = sorted(path.relative_to(folder) for path in paths)
+    for name in names:
+        (aside / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).rename(aside / name)
+    _log.warning("moved %s to %s, because the store does not have them", ", ".join(map(str, names)), aside)
 
 
 def link(folder: Path, names: list[str], path: Path) -> bool:
@@ -278,6 +298,8 @@ def _require_replaceable(path: Path, folder: bool) -> None:
     """Raise if a download could not be renamed to `path`. Checking first avoids a transfer that would be wasted."""
     if not folder and path.is_dir():
         raise IsADirectoryError(errno.EISDIR, "the checkpoint is a file, and cannot replace a folder", str(path))
+    if not folder and path.exists() and not path.is_file():
+        raise FileExistsError(errno.EEXIST, "the checkpoint would replace a device, pipe or socket", str(path))
     if folder and os.path.lexists(path) and (path.is_symlink() or not path.is_dir() or any(path.iterdir())):
         raise FileExistsError(
             errno.EEXIST, "the checkpoint is a folder, and needs a new path or an empty folder", str(path)

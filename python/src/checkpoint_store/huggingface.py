@@ -10,10 +10,8 @@ import filecmp
 import json
 import logging
 import math
-import shutil
 import signal
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -25,19 +23,17 @@ from transformers.trainer_utils import TrainOutput, has_length
 
 from . import files
 from .errors import CheckpointLost, DiskFull, Refused, Unavailable
-from .state import require_loadable
+from .state import metric_of, require_loadable
 from .store import Store
 from .training import Turn
 
 __all__ = ["train"]
 
 STATE_FILE = "trainer_state.json"
+# Each process saves one such file.
+RANDOM_FILES = "rng_state*.pth"
 # The file that this adapter adds to each checkpoint.
 OWN_FILE = "checkpoint_store.json"
-# The folder in `output_dir` for local checkpoints that the store does not have. `push_to_hub` ignores such a name.
-ASIDE_FOLDER = "_set-aside"
-# How many of the newest folders in it are kept. The largest is kept too, as by `checkpoint-store run`.
-KEPT_ASIDE = 3
 
 _log = logging.getLogger("checkpoint_store")
 
@@ -48,15 +44,16 @@ def train(
     *,
     progress_timeout_s: float | None = None,
     lease_timeout_s: float | None = None,
+    exact: bool = True,
     **kwargs: Any,
 ) -> TrainOutput:
     """Wait for the job's lease, then run `trainer.train(**kwargs)`, resuming from the job's newest checkpoint.
 
-    Each `checkpoint-N` folder that the Trainer saves becomes round N. The Trainer's best
-    checkpoint is pinned, so that the store keeps it. The argument `resume_from_checkpoint` is used only if the job has
-    no checkpoint yet.
+    Each `checkpoint-N` folder that the Trainer saves becomes round N. The store also retains the Trainer's best
+    checkpoint. The argument `resume_from_checkpoint` is used only if the job has no checkpoint yet.
 
-    After SIGTERM or `checkpoint-store stop`, saves at the end of the step and raises `Stopped`.
+    After SIGTERM or `checkpoint-store stop`, saves at the end of the step and raises `Stopped`. Raises `Refused` if a
+    resumed job is known to end with another model, unless `exact` is false.
     """
     args = trainer.args
     if args.save_strategy == "no":
@@ -72,11 +69,13 @@ def train(
         )
     store = job if isinstance(job, Store) else Store(job)
     jit = _remove_jit_checkpoints(trainer)
-    with Turn(store, progress_timeout_s, lease_timeout_s) as turn:
+    with Turn(store, progress_timeout_s, lease_timeout_s, exact) as turn:
         turn.catch_signals()
         uploader = _Uploader(turn, trainer, jit)
         if (restored := uploader.restore(keep_local=bool(kwargs.get("resume_from_checkpoint")))) is not None:
             kwargs["resume_from_checkpoint"] = str(restored)
+        if turn.training and args.metric_for_best_model is not None:
+            turn.ranks.first(lambda: store._keep_best("max" if args.greater_is_better else "min"))
         trainer.add_callback(uploader)
         output: TrainOutput
         try:
@@ -97,6 +96,7 @@ def train(
         finally:
             trainer.is_in_train = False
             trainer.remove_callback(uploader)
+        uploader.require_best()
         turn.finish(early=trainer.state.global_step < trainer.state.max_steps)
         return output
 
@@ -166,6 +166,8 @@ class _Uploader(TrainerCallback):
         # What the restored checkpoint has recorded of `Turn.early_stop()`.
         self._early_stop: object = None
         self._has_saved_end = False
+        # The step of the best checkpoint, if the store no longer has it.
+        self._lost_best: int | None = None
 
     def restore(self, keep_local: bool) -> Path | None:
         """Download the newest checkpoint, and return its folder.
@@ -175,6 +177,7 @@ class _Uploader(TrainerCallback):
         self._turn.step, own = self._turn.ranks.first(lambda: self._restore(keep_local))
         self._position = own.get("position")
         self._early_stop = own.get("early_stop")
+        self._lost_best = own.get("lost_best")
         return self._folder(self._turn.step) if self._turn.step else None
 
     def _restore(self, keep_local: bool) -> tuple[int, dict[str, Any]]:
@@ -185,7 +188,7 @@ class _Uploader(TrainerCallback):
             round = self._turn.download(newest, files.move)
             if round is None:
                 if self._turn.training and not keep_local:
-                    self._set_aside(self._local_after(0))
+                    files.set_aside(self._output_dir, self._local_after(0))
                 return 0, {}
             if missing := _missing_files(newest):
                 raise Refused(
@@ -194,6 +197,7 @@ class _Uploader(TrainerCallback):
                     "roll back to a complete round, or use another job name"
                 )
             _require_self_contained(newest)
+            self._turn.require_processes(round, len(list(newest.glob(RANDOM_FILES))))
             state = _state(newest)
             own = json.loads((newest / OWN_FILE).read_text()) if (newest / OWN_FILE).exists() else {}
             step = state["global_step"]
@@ -201,8 +205,8 @@ class _Uploader(TrainerCallback):
             staged = {self._folder(step): newest}
             # `load_best_model_at_end` needs the earlier checkpoint that the Trainer has recorded as the best.
             if best_step is not None:
+                own.pop("lost_best", None)
                 self._best_round = int(own.get("best_round") or best_step)
-                self._turn.pinned = self._best_round
                 if best_step != step:
                     with suppress(CheckpointLost):
                         if (
@@ -214,21 +218,27 @@ class _Uploader(TrainerCallback):
                 # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
                 path = str(self._folder(best_step)) if self._folder(best_step) in staged else None
                 if path is None:
-                    _log.warning(
-                        "the store does not have the best checkpoint, of step %s, so it cannot be loaded at the end",
-                        best_step,
-                    )
+                    own["lost_best"] = best_step
                 if path != state["best_model_checkpoint"]:
                     (newest / STATE_FILE).write_text(json.dumps({**state, "best_model_checkpoint": path}))
             # Local files change only now that all downloads have succeeded.
             staged = {folder: source for folder, source in staged.items() if not _is_same(folder, source)}
-            self._set_aside(
+            files.set_aside(
+                self._output_dir,
                 [folder for folder in staged if folder.exists()]
-                + (self._local_after(step) if self._turn.training else [])
+                + (self._local_after(step) if self._turn.training else []),
             )
             for folder, source in staged.items():
                 source.rename(folder)
         return step, own
+
+    def require_best(self) -> None:
+        """Check that the best model could be loaded at the end."""
+        if self._lost_best is not None and self._trainer.args.load_best_model_at_end:
+            self._turn.differs(
+                f"the store no longer has its best checkpoint, of step {self._lost_best}",
+                "train it again from the start",
+            )
 
     def _local_after(self, step: int) -> list[Path]:
         """Return the local checkpoints of later steps, which the Trainer would overwrite or delete."""
@@ -236,23 +246,6 @@ class _Uploader(TrainerCallback):
         return [
             self._output_dir / f"checkpoint-{number}" for number in numbers if number.isdecimal() and int(number) > step
         ]
-
-    def _set_aside(self, folders: list[Path]) -> None:
-        if folders:
-            (self._output_dir / ASIDE_FOLDER).mkdir(exist_ok=True)
-            aside = Path(
-                tempfile.mkdtemp(
-                    dir=self._output_dir / ASIDE_FOLDER, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())
-                )
-            )
-            for folder in folders:
-                folder.rename(aside / folder.name)
-            _log.warning(
-                "moved %s to %s, because the store does not have them",
-                ", ".join(sorted(folder.name for folder in folders)),
-                aside,
-            )
-            _prune(aside.parent)
 
     @contextmanager
     def resuming_streams(self) -> Iterator[None]:
@@ -264,11 +257,9 @@ class _Uploader(TrainerCallback):
         position = self._position
         initialize = getattr(trainer, "_init_training_state", None)
         if position is None or initialize is None or trainer.args.ignore_data_skip:
-            if position is not None and position[0] > 0:
-                _log.warning(
-                    "this Trainer cannot resume a streamed dataset after its first pass, "
-                    "so the job will end with other weights"
-                )
+            # With `ignore_data_skip`, the program has asked for that.
+            if position is not None and position[0] > 0 and self._turn.training and not trainer.args.ignore_data_skip:
+                self._turn.differs("this Trainer cannot resume a stream after its first pass", "upgrade transformers")
             yield
             return
 
@@ -371,6 +362,7 @@ class _Uploader(TrainerCallback):
             turn.ranks.gather(None)
             if is_best := _step_of(state.best_model_checkpoint) == step:
                 self._best_round = turn.next_round(step)
+                self._lost_best = None
             try:
                 turn.ranks.first(
                     lambda: self._complete(args, state, early_stop if control.should_training_stop else None)
@@ -378,14 +370,9 @@ class _Uploader(TrainerCallback):
             except (Refused, OSError) as error:
                 turn.skip(step, error)
             else:
-                if is_best and turn.pinned is None and turn.ranks.rank == 0:
-                    # A round has only one pin, so an operator's cannot be told from this one.
-                    _log.warning(
-                        "the best round, now %s, is unpinned when a better one follows, even if you pin it too: "
-                        "keep it with `checkpoint-store get`",
-                        self._best_round,
-                    )
-                turn.upload(step, self._folder(step), pin=is_best)
+                # Only a new best has a finite metric, so that the store and the Trainer agree even about a tie.
+                metric = state.best_metric if is_best else metric_of([self._trainer.model])
+                turn.upload(step, self._folder(step), metric, is_best)
         if control.should_training_stop:
             # The Trainer may delete this folder when it ends. If the upload fails again, `finish()` reports that.
             with suppress(DiskFull, Unavailable, OSError):
@@ -402,7 +389,7 @@ class _Uploader(TrainerCallback):
             )
         for name in ("optimizer.pt", "scheduler.pt"):
             require_loadable(folder / name)
-        own: dict[str, Any] = {"best_round": self._best_round, "early_stop": early_stop}
+        own: dict[str, Any] = {"best_round": self._best_round, "early_stop": early_stop, "lost_best": self._lost_best}
         if self._is_stream:
             # Without a length, the Trainer counts an epoch as `max_steps` steps.
             epochs = state.epoch or 0.0
@@ -437,19 +424,10 @@ def _require_self_contained(folder: Path) -> None:
         )
 
 
-def _prune(aside: Path) -> None:
-    folders = sorted(aside.glob("[0-9]*T*Z-*"), key=lambda folder: folder.stat().st_mtime_ns)
-    largest = max(folders, key=lambda folder: sum(path.lstat().st_size for path in folder.rglob("*")))
-    for folder in folders[:-KEPT_ASIDE]:
-        if folder != largest:
-            shutil.rmtree(folder, ignore_errors=True)
-            _log.warning("deleted %s; only the %s newest such folders and the largest are kept", folder, KEPT_ASIDE)
-
-
 def _missing_files(folder: Path) -> str:
     """Name the files that a checkpoint lacks. Without them, the Trainer silently resets state such as the optimizer."""
     return ", ".join(
-        name for name in (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state*.pth") if not any(folder.glob(name))
+        name for name in (STATE_FILE, "optimizer.pt", "scheduler.pt", RANDOM_FILES) if not any(folder.glob(name))
     )
 
 

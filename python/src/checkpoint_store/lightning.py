@@ -10,9 +10,9 @@ which it has to use private attributes of Lightning's training loop.
 from __future__ import annotations
 
 import logging
-import os
 import signal
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -27,14 +27,17 @@ from lightning.pytorch.callbacks import (
     StochasticWeightAveraging,
     Timer,
 )
+from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.tuner.lr_finder import _determine_lr_attr_name
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.parsing import lightning_getattr, lightning_setattr
 from torch.nn.utils import prune
+from torch.utils._pytree import tree_leaves
 
+from . import model_files
 from .errors import Refused
-from .state import Freezing, load, random_state, set_gradients, set_random_state
+from .state import Freezing, load, metric_of, random_state, set_gradients, set_random_state
 from .store import SEVERAL_HOSTS, Store, require_one_host
 from .training import WHEN_SAVED, Turn
 
@@ -56,6 +59,7 @@ def fit(
     every_n_steps: int | None = None,
     progress_timeout_s: float | None = None,
     lease_timeout_s: float | None = None,
+    exact: bool = True,
     **kwargs: Any,
 ) -> None:
     """Wait for the job's lease, then run `trainer.fit(model, ...)`, resuming from the job's newest checkpoint.
@@ -64,7 +68,8 @@ def fit(
     `every_n_steps`, one is also saved at that interval of optimizer steps, which needs a data loader with
     `state_dict()` or without a length. The argument `ckpt_path` is used only if the job has no checkpoint yet.
 
-    Raises `Stopped` after SIGTERM, `checkpoint-store stop` or the Trainer's `max_time`.
+    Raises `Stopped` after SIGTERM, `checkpoint-store stop` or the Trainer's `max_time`. Raises `Refused` if a resumed
+    job is known to end with another model, unless `exact` is false.
     """
     if every_n_steps is not None and every_n_steps < 1:
         raise Refused(f"every_n_steps={every_n_steps!r}: use 1 or more, or None to save after each epoch only")
@@ -79,7 +84,7 @@ def fit(
         trainer.fit(model, *args, **kwargs)
         return
     _start_processes(trainer)
-    with Turn(store, progress_timeout_s, lease_timeout_s) as turn, turn.restored() as restored:
+    with Turn(store, progress_timeout_s, lease_timeout_s, exact) as turn, turn.restored() as restored:
         # The other signals are caught later, because Lightning requeues a Slurm job only if its signal has no handler
         # yet.
         turn.catch_signals((signal.SIGTERM, signal.SIGINT))
@@ -87,6 +92,7 @@ def fit(
         if restored is not None:
             _, kwargs["ckpt_path"], own = restored
             saver.own_file = own if own != kwargs["ckpt_path"] else None
+            saver.folder = own.parent
             saver.is_resumed = True
             kwargs["weights_only"] = saver.is_checked
         callbacks = _all_callbacks(trainer)
@@ -124,6 +130,7 @@ def fit(
             # Get the list of callbacks again, because Lightning replaces it during `fit()`.
             callbacks = _all_callbacks(trainer)
             callbacks[:] = [callback for callback in callbacks if not isinstance(callback, (_First, _Last))]
+        saver.require_best_models()
         turn.finish(early=trainer.should_stop)
 
 
@@ -173,6 +180,11 @@ class _Saver:
         self.is_checked = is_checked
         self.is_resumed = False
         self.own_file: Path | None = None
+        self.folder = Path()
+        # The callbacks whose best models the restored checkpoint names.
+        self.restored_best: list[ModelCheckpoint] = []
+        # The random state from which this epoch's iterator was made. The first epoch's is made before any callback.
+        self.epoch_random: dict[str, Any] | None = None
         self.timers: dict[Any, float] = {}
         self.limit: list[float | None] = []
         self.undo = ExitStack()
@@ -184,7 +196,17 @@ class _Saver:
             self.turn.request_stop(WHEN_SAVED)
         return self.turn.stop_reason()
 
-    def save(self, trainer: Trainer, between_epochs: bool) -> None:
+    def require_best_models(self) -> None:
+        """Check that no best model was left on another host, or else that a better one has followed."""
+
+        def missing() -> list[str]:
+            paths = ((callback._fs, callback.best_model_path) for callback in self.restored_best)
+            return [path for file_system, path in paths if path and not file_system.exists(path)]
+
+        for path in self.turn.ranks.first(missing) if self.turn.training else ():
+            self.turn.differs(f"this host lacks the best model, {path}", "copy it from the host that saved it")
+
+    def save(self, trainer: Trainer, between_epochs: bool, is_last: bool = False) -> None:
         if trainer.global_step <= self.turn.step:
             return
         # Build the checkpoint directly instead of calling `save_checkpoint()`, which ignores a
@@ -222,8 +244,26 @@ class _Saver:
         else:
             # Without a length, Lightning reads one batch ahead. The loader's state is already past that batch.
             own["prefetched"] = getattr(trainer.fit_loop._data_fetcher, "batches", [])
+            own["epoch_random"] = self.epoch_random
         checkpoint[KEY].update(own)
-        self.turn.save(trainer.global_step, checkpoint if trainer.is_global_zero else own, self.is_checked)
+
+        _await_writer(trainer)
+        best, checkpoint[KEY]["model_files"] = model_files.describe(_callbacks(trainer, ModelCheckpoint), is_last)
+        content = checkpoint if trainer.is_global_zero else own
+        self.turn.save(trainer.global_step, content, metric_of([trainer.lightning_module]), self.is_checked, best)
+
+
+def _await_writer(trainer: Trainer) -> None:
+    """Wait for the files that an asynchronous plugin is writing, one after the other."""
+    writer = trainer.strategy.checkpoint_io
+    if isinstance(writer, AsyncCheckpointIO) and writer._executor is not None:
+        writer._executor.submit(int).result()
+
+
+def _numbers_in(value: object) -> list[Any]:
+    """Return the numbers and texts in `value`, in a form that can be compared."""
+    leaves = (leaf.tolist() if hasattr(leaf, "tolist") else leaf for leaf in tree_leaves(value))
+    return [repr(leaf) for leaf in leaves if isinstance(leaf, (list, int, float, str))]
 
 
 def _generators(loop: Any) -> list[Any]:
@@ -231,33 +271,6 @@ def _generators(loop: Any) -> list[Any]:
     loaders = loop._combined_loader.flattened
     owners: list[Any] = [*loaders, *(getattr(loader, "sampler", None) for loader in loaders)]
     return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
-
-
-def _forget_foreign_files(callback: ModelCheckpoint) -> None:
-    """Drop the restored paths if the callback cannot have written them, because it later deletes such files."""
-
-    def is_plain(path: str) -> bool:
-        rest = path.removeprefix(str(callback.dirpath))
-        return rest.startswith("/") and rest == os.path.normpath(rest) and "::" not in rest
-
-    paths = [callback.best_model_path, callback.kth_best_model_path, callback.last_model_path, *callback.best_k_models]
-    if foreign := [path for path in paths if path and not is_plain(str(path))]:
-        _log.warning("ModelCheckpoint forgets its earlier files, because %r is not in its dirpath", foreign[0])
-        callback.best_model_path = ""
-        callback.kth_best_model_path = ""
-        callback.last_model_path = ""
-        callback.best_k_models = {}
-
-
-def _warn_of_best_file(callback: ModelCheckpoint) -> None:
-    best = callback.best_model_path
-    is_lost = best and not callback._fs.exists(best)
-    _log.warning(
-        "the files of ModelCheckpoint(monitor=%r) are not replicated, so %s: "
-        "put its dirpath on storage that all hosts share",
-        callback.monitor,
-        f"this host lacks the best model so far, {best}" if is_lost else "a failover can lose the best model",
-    )
 
 
 class _Pruning:
@@ -355,6 +368,19 @@ class _Last(Checkpoint):
             self._restored.update(
                 load(saver.own_file) if saver.is_checked else torch.load(saver.own_file, "cpu", weights_only=False)
             )
+        if saver.is_resumed:
+            self._restore_model_files(trainer, checkpoint["callbacks"])
+
+    def _restore_model_files(self, trainer: Trainer, states: dict[str, Any]) -> None:
+        saver = self._saver
+        record = (self._restored or {}).get("model_files", {})
+        for callback in _callbacks(trainer, ModelCheckpoint):
+            if state := states.get(callback.state_key):
+                states[callback.state_key] = saver.turn.ranks.first(
+                    partial(model_files.restore, state, callback, saver.folder, record)
+                )
+                if callback.monitor is not None:
+                    saver.restored_best.append(callback)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # The optimizers exist by now. They were configured for the model as it was at the start of the job.
@@ -367,11 +393,6 @@ class _Last(Checkpoint):
             trainer.should_stop = self._saver.turn.has_stopped_early(
                 self._restored.get("early_stop"), self._saver.limit
             )
-        for callback in _callbacks(trainer, ModelCheckpoint) if self._saver.is_resumed else ():
-            _forget_foreign_files(callback)
-        for callback in _callbacks(trainer, ModelCheckpoint) if trainer.is_global_zero else ():
-            if callback.monitor is not None and callback.save_top_k != 0:
-                _warn_of_best_file(callback)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         saver = self._saver
@@ -391,8 +412,7 @@ class _Last(Checkpoint):
             if not stateful and trainer.is_global_zero:
                 _log.warning(
                     "the training data has neither a length nor a state_dict(), "
-                    "so a resumed job reads the epoch's batches again to "
-                    "skip them, and ends with other weights unless they come in the same order. "
+                    "so a resumed job reads the epoch's batches again to skip them, and needs them in the same order. "
                     "torchdata's StatefulDataLoader avoids that"
                 )
         if self._restored is not None:
@@ -434,10 +454,36 @@ class _Last(Checkpoint):
                 loaders._load_state_dicts(restored["loaders"])
                 fetcher.iterator = iter(loaders)
             else:
-                for _ in range(loop.epoch_loop.batch_progress.current.ready):
-                    next(fetcher.iterator, None)
-                    self._saver.turn.progress()
+                self._skip_batches(loop, restored)
             fetcher.batches = restored["prefetched"]
+
+    def _skip_batches(self, loop: Any, restored: dict[str, Any]) -> None:
+        """Read a stream up to the restored position, and check that it has arrived at the same batch."""
+        saver = self._saver
+        fetcher = loop._data_fetcher
+        saver.epoch_random = restored.get("epoch_random")
+        if saver.epoch_random is not None:
+            # The workers' seeds, and with them any shuffling, come from this state.
+            set_random_state(saver.epoch_random)
+            iter(fetcher)
+
+        before = _numbers_in(random_state())
+        last = None
+        for _ in range(loop.epoch_loop.batch_progress.current.ready):
+            last = next(fetcher.iterator, None)
+            saver.turn.progress()
+
+        # A stream that draws from this process's generators yields other batches now, yet the right ones from here on.
+        is_comparable = restored["prefetched"] and before == _numbers_in(random_state())
+        differs = is_comparable and _numbers_in(last) != _numbers_in(restored["prefetched"][-1])
+        if saver.turn.ranks.strongest(bool(differs)):
+            saver.turn.differs(
+                "its training data now comes in another order", "seed that order, or use torchdata's StatefulDataLoader"
+            )
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if trainer.current_epoch:
+            self._saver.epoch_random = random_state()
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -473,4 +519,4 @@ class _Last(Checkpoint):
         self._saver.turn.progress()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._saver.save(trainer, between_epochs=True)
+        self._saver.save(trainer, between_epochs=True, is_last=True)

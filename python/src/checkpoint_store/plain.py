@@ -28,7 +28,7 @@ def has_state_dict(value: object) -> bool:
 
 
 @functools.cache
-def _is_own_module(name: str) -> bool:
+def is_own_module(name: str) -> bool:
     file = getattr(sys.modules.get(name), "__file__", None)
     if name == "__main__" or file is None:
         return name == "__main__"
@@ -36,7 +36,7 @@ def _is_own_module(name: str) -> bool:
     return not is_library and name.partition(".")[0] != __package__
 
 
-def _is_fixture(value: object) -> bool:
+def is_fixture(value: object) -> bool:
     """Whether `value` is code, a constant or an output, which each process makes for itself."""
     kinds = (type, types.ModuleType, property, functools.partial, enum.Enum, logging.Logger, io.IOBase)
     is_writer = is_instance(value, "torch.utils.tensorboard", "SummaryWriter")
@@ -52,7 +52,7 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
         return {"generator": value.generator}
 
     is_known = issubclass(kind, (argparse.Namespace, types.SimpleNamespace)) or dataclasses.is_dataclass(kind)
-    if not (is_known or _is_own_module(kind.__module__)) or _is_fixture(value):
+    if not (is_known or is_own_module(kind.__module__)) or is_fixture(value):
         return None
 
     slots = {name: getattr(value, name) for name in _slots_of(kind) if hasattr(value, name)}
@@ -66,12 +66,12 @@ def _slots_of(kind: type) -> list[str]:
 
 def _settings_of(holder: Any) -> dict[str, Any] | None:
     """Return the public variables of a class or a module, if it is the program's own."""
-    if not _is_own_module(holder.__module__ if isinstance(holder, type) else holder.__name__):
+    if not is_own_module(holder.__module__ if isinstance(holder, type) else holder.__name__):
         return None
     return {
         name: value
         for name, value in vars(holder).items()
-        if not (name.startswith("_") or _is_fixture(value) or hasattr(type(value), "__get__"))
+        if not (name.startswith("_") or is_fixture(value) or hasattr(type(value), "__get__"))
     }
 
 
@@ -104,7 +104,7 @@ def generator_accessors(value: Any) -> Accessors | None:
     return None
 
 
-def _refill(collection: Any, content: Any) -> None:
+def refill(collection: Any, content: Any) -> None:
     collection.clear()
     if isinstance(collection, (list, deque)):
         collection.extend(content.values())
@@ -112,7 +112,7 @@ def _refill(collection: Any, content: Any) -> None:
         collection.update(content)
 
 
-def _leaf_accessors(value: Any) -> Accessors | None:
+def leaf_accessors(value: Any) -> Accessors | None:
     """Return the accessors of a mutable object that is saved as a whole."""
     if has_state_dict(type(value)):
         return Accessors(value.state_dict, value.load_state_dict)
@@ -121,16 +121,16 @@ def _leaf_accessors(value: Any) -> Accessors | None:
     if is_instance(value, "numpy", "ndarray") and value.flags.writeable:
         return Accessors(lambda: value, functools.partial(value.__setitem__, ...))
     if isinstance(value, set):
-        return Accessors(lambda: list(value), functools.partial(_refill, value))
+        return Accessors(lambda: list(value), functools.partial(refill, value))
     return generator_accessors(value)
 
 
 def _container_accessors(value: Any) -> Accessors | None:
     """Return the accessors of an object that holds others. Its content is a dict, by key, index or attribute."""
     if isinstance(value, dict):
-        return Accessors(lambda: dict(value), functools.partial(_refill, value))
+        return Accessors(lambda: dict(value), functools.partial(refill, value))
     if isinstance(value, (list, deque)):
-        return Accessors(lambda: dict(enumerate(value)), functools.partial(_refill, value))
+        return Accessors(lambda: dict(enumerate(value)), functools.partial(refill, value))
     if isinstance(value, tuple):
         return Accessors(lambda: dict(enumerate(value)), lambda _: None)
     if attributes_of(value) is not None:
@@ -148,9 +148,9 @@ class Original:
 
     def __init__(self, value: Any, parents: tuple[int, ...] = ()) -> None:
         self.value = value
-        self._leaf = _leaf_accessors(value)
+        self._leaf = leaf_accessors(value)
         is_cycle = id(value) in parents
-        self._is_kept = is_cycle or _is_fixture(value)
+        self._is_kept = is_cycle or is_fixture(value)
         self._container = None if self._leaf or is_cycle else _container_accessors(value)
 
         items = self._container.get() if self._container else {}

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import pathlib
 import pickle
 import random
@@ -102,17 +103,18 @@ def file_name(rank: int) -> str:
 
 
 class StagedFolder:
-    """A folder that holds one staged file for each process. The files are deleted when this object is freed."""
+    """A folder of open files, which can be sent even after their names are deleted."""
 
     def __init__(self) -> None:
         self._parts: list[tuple[bytes, files.Body, bytes]] = []
 
-    def open(self, paths: list[Path]) -> None:
-        for rank, path in enumerate(paths):
+    def open(self, paths: dict[str, Path]) -> None:
+        """Add the files `paths`, under their keys."""
+        for name, path in paths.items():
             file = path.open("rb")
             weakref.finalize(self, file.close)
             content = files.read(path_of(file))
-            entry = tarfile.TarInfo(file_name(rank))
+            entry = tarfile.TarInfo(name)
             entry.size = content.length
             entry.mtime = int(time.time())
             self._parts.append((entry.tobuf(tarfile.GNU_FORMAT), content, bytes(-content.length % tarfile.BLOCKSIZE)))
@@ -149,6 +151,24 @@ def set_random_state(state: dict[str, Any]) -> None:
     # This host may have fewer devices than the one that saved.
     for device, device_state in enumerate(state.get("cuda", [])[: torch.cuda.device_count()]):
         torch.cuda.set_rng_state(device_state.cpu(), device)
+
+
+def metric_of(models: Iterable[torch.nn.Module]) -> float | None:
+    """Return NaN if training has diverged, so that the store keeps a round from before, and otherwise None."""
+
+    def extremes(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+        for tensor in tensors:
+            # This fails for integers of some widths, and for sparse, empty and uninitialized tensors.
+            with suppress(RuntimeError, ValueError, TypeError):
+                yield torch.stack(torch.aminmax(tensor.detach())).cpu()
+
+    for model in models:
+        if not all(pair.isfinite().all() for pair in extremes(model.parameters())):
+            return math.nan
+        # A buffer, such as a mask, may be infinite on purpose.
+        if any(pair.isnan().any() for pair in extremes(model.buffers())):
+            return math.nan
+    return None
 
 
 def set_gradients(parameters: Iterable[Any], gradients: Iterable[Any]) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlencode
 
-from . import files
+from . import files, unnamed
 from .errors import (
     CheckpointLost,
     DiskFull,
@@ -46,9 +46,9 @@ _log = logging.getLogger("checkpoint_store")
 class Store:
     """A client for the checkpoints and the lease of one job. Use it from one thread at a time.
 
-    `job` defaults to the environment variable CHECKPOINT_STORE_JOB, or else to "job". `url` is the address of the
-    daemon on this host, as `http://HOST:PORT` or `unix:/PATH`. It defaults to CHECKPOINT_STORE_URL, or else to
-    http://127.0.0.1:9465.
+    `job` defaults to the environment variable CHECKPOINT_STORE_JOB, or else to a name that is derived from the script
+    and its arguments. `url` is the address of the daemon on this host, as `http://HOST:PORT` or `unix:/PATH`. It
+    defaults to CHECKPOINT_STORE_URL, or else to http://127.0.0.1:9465.
 
     Temporary failures (an election, a daemon that restarts) are retried for `timeout_s`. Time in which checkpoint bytes
     move between this host and others does not count, so a slow transfer does not time out.
@@ -56,7 +56,10 @@ class Store:
 
     def __init__(self, job: str | None = None, url: str | None = None, timeout_s: float = 60.0) -> None:
         if job is None:
-            job = os.environ.get("CHECKPOINT_STORE_JOB") or "job"
+            job = os.environ.get("CHECKPOINT_STORE_JOB") or None
+        self._is_name_in_doubt = job is None
+        if job is None:
+            job = unnamed.job_of_script()
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", job):
             raise Refused(
                 f"job {job!r}: a job's name has 1 to 64 characters of A-Z a-z 0-9 . "
@@ -65,7 +68,6 @@ class Store:
         self.job = job
         self.url = url or os.environ.get("CHECKPOINT_STORE_URL") or DEFAULT_URL
         self._transport = Transport(self.url, timeout_s, _error_of)
-        self._path = f"/v1/jobs/{job}"
         self._lease = Lease.from_environment(job, self._transport)
         self._epoch: str | None = None
         # Set by an adapter, to store the final state when the program calls `finish()` itself.
@@ -108,6 +110,12 @@ class Store:
             )
         self._lease = Lease.acquire(self.job, self._transport, progress_timeout_s, lease_timeout_s)
         self._epoch = None
+        # Only now, because a standby may have had to wait for its cluster.
+        try:
+            self._check_name()
+        except StoreError:
+            self._lease.release()
+            raise
         return self._lease
 
     def progress(self) -> None:
@@ -304,6 +312,20 @@ class Store:
         """Return the current leader."""
         return self._leadership("GET", "/v1/leader")
 
+    @property
+    def _path(self) -> str:
+        self._check_name()
+        return f"/v1/jobs/{self.job}"
+
+    def _check_name(self) -> None:
+        """Raise if a script without a job's name would start from nothing, though it may have a job already."""
+        if self._is_name_in_doubt:
+            statuses = json.loads(self._transport.request("GET", "/v1/status/jobs"))
+            stored = [status["job"] for status in statuses if status["round"] or status["lag"]]
+            if self.job not in stored:
+                unnamed.require_no_other(self.job, stored)
+            self._is_name_in_doubt = False
+
     def _write_in(self, leader: Leader) -> Leader:
         """Make all writes from now on belong to the epoch of `leader`."""
         self._epoch = leader.epoch
@@ -352,16 +374,15 @@ class Store:
         body: bytes | bytearray | memoryview | files.Body,
         metric: float | None = None,
         pin: bool = False,
-        unpin: int | None = None,
     ) -> CheckpointInfo:
-        """Send a checkpoint. The round `unpin` loses its pin in the same write."""
         name = round if round == "next" else _round(round)
-        if metric is not None and not math.isfinite(metric):
-            _log.warning("round %s of job %s is stored without its metric, which is %s", round, self.job, metric)
-            metric = None
         metric = None if metric is None else float(metric)
+        options: dict[str, object] = {"metric": metric, "pin": "true" if pin else None}
+        # The daemon is told, so that it keeps a round from before. It ranks this one like a round without a metric.
+        if metric is not None and not math.isfinite(metric):
+            _log.warning("round %s of job %s has the metric %s: training may have diverged", round, self.job, metric)
+            metric = None
 
-        options: dict[str, object] = {"metric": metric, "pin": "true" if pin else None, "unpin": unpin}
         if self._epoch is not None:
             options["epoch"] = self._epoch
         elif self._lease is not None:
@@ -376,6 +397,12 @@ class Store:
         if failure := answer.get("failure"):
             _log.warning("job %s: %s", self.job, failure)
         return _info({"epoch": None, "metric": metric, "pinned": pin} | answer)
+
+    def _keep_best(self, mode: Literal["min", "max"]) -> None:
+        """Make the job retain at least the round with the best metric."""
+        retention = json.loads(self._transport.request("GET", f"{self._path}/retention"))
+        if not retention["best"] or retention["mode"] != mode:
+            self.set_retention(retention["last"], retention["best"] or 1, mode, retention.get("every_round", False))
 
     def _is_under_every(self) -> bool:
         return self._lease is not None and self._lease.inherited and os.environ.get("CHECKPOINT_STORE_EVERY") == "1"

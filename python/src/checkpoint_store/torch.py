@@ -6,10 +6,11 @@ Usage: `for epoch in resumable(range(100), "plates", model=model, optimizer=opti
 
 from __future__ import annotations
 
+import logging
 import pickle
 import sys
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -18,14 +19,16 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from .errors import Refused
 from .plain import Original, has_state_dict
-from .state import Freezing, load, random_state, set_gradients, set_random_state
+from .state import Freezing, load, metric_of, random_state, set_gradients, set_random_state
 from .store import Store
 from .training import Turn
-from .variables import Scope, UnsavedVariables
+from .variables import LoopVariables, Scope
 
 __all__ = ["resumable"]
 
 _T = TypeVar("_T")
+
+_log = logging.getLogger("checkpoint_store")
 
 
 def resumable(
@@ -36,6 +39,8 @@ def resumable(
     every: int = 1,
     progress_timeout_s: float | None = None,
     lease_timeout_s: float | None = None,
+    ignore: Collection[str] = (),
+    exact: bool = True,
     **objects: Any,
 ) -> Iterator[_T]:
     """Wait for the job's lease, restore `objects` and the random generators, and yield the steps that are left.
@@ -43,7 +48,10 @@ def resumable(
     `objects` are saved every `every` steps, with the number of completed steps as the checkpoint's round.
     Objects with `state_dict()`, random generators, collections, arrays and simple objects are restored in place.
     Pass a number, or other plain data that the loop replaces, under the name of its variable, as in `lr=lr`: that
-    variable is then saved, and assigned when the job resumes. A warning names variables that change but are not saved.
+    variable is then saved, and assigned when the job resumes.
+
+    What else the loop changes in its variables is saved too, except for the names and paths in `ignore`. Raises
+    `Refused` if a resumed job is known to end with another model, unless `exact` is false.
 
     After the last step, they are saved once more and the job is marked as finished. After SIGTERM or
     `checkpoint-store stop`, they are saved at the end of the step, and `Stopped` is raised. Leaving the loop early
@@ -58,20 +66,29 @@ def resumable(
         raise Refused(f"every={every!r}: use 1 or more steps between checkpoints")
     if not objects:
         raise Refused("nothing to save: pass model=model, optimizer=optimizer, and whatever else training changes")
+    ignored = [ignore] if isinstance(ignore, str) else ignore
+    if not isinstance(exact, bool) or not isinstance(ignored, Collection) or any(type(it) is not str for it in ignored):
+        raise Refused("ignore= takes names of variables, and exact= True or False: pass objects under other names")
     saved = _Objects(objects, Scope(sys._getframe(1)))
     store = job if isinstance(job, Store) else Store(job)
-    return _run(steps, Turn(store, progress_timeout_s, lease_timeout_s), every, saved)
+    return _run(steps, Turn(store, progress_timeout_s, lease_timeout_s, exact), every, saved, ignored)
 
 
-def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iterator[_T]:
+def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects, ignored: Collection[str]) -> Iterator[_T]:
     def save(step: int, early_stop: object = None) -> None:
-        if step > turn.step:
-            if turn.ranks.rank == 0:
-                unsaved.check(objects.current())
-            turn.save(
-                step,
-                {"step": step, "early_stop": early_stop, "random": random_state(), **objects.state(turn.ranks.rank)},
-            )
+        if step <= turn.step:
+            return
+        known = set(variables.lost)
+        changes = variables.pack(objects.current())
+        if not turn.step and step < len(steps) and early_stop is None:
+            _require_nothing_lost(turn, variables.lost)
+        else:
+            # Failing now would throw away a run that is still right. The checkpoint makes a resumed job fail instead.
+            for path in variables.lost.keys() - known:
+                _log.warning("job %s cannot resume exactly from now on: %s", turn.store.job, variables.lost[path])
+
+        own = {"step": step, "early_stop": early_stop, "changes": changes, "lost": variables.lost}
+        turn.save(step, {**own, "random": random_state(), **objects.state(turn.ranks.rank)}, objects.metric())
 
     def finish_early() -> None:
         if turn.training:
@@ -81,11 +98,18 @@ def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iter
     objects.require_variables()
     with turn, register_optimizer_step_post_hook(torch.compiler.disable(objects.on_optimizer_step)):
         turn.catch_signals()
-        done, early_stop = _restore(turn, objects)
-        unsaved = UnsavedVariables(objects.caller, objects.variables, objects.current())
+        variables = LoopVariables(objects.caller, objects.variables, objects.current(), ignored)
+        objects.track(variables.trained())
+        # A flag that tells the loop of a signal must not stop the resumed job too.
+        turn.around_handler = lambda: variables.snapshot.not_saving(objects.current())
+
+        done, early_stop = _restore(turn, objects, variables)
         turn.step = done
         if turn.has_stopped_early(early_stop, len(steps)):
             turn.finish()
+        if turn.training and done < len(steps):
+            _require_nothing_lost(turn, variables.lost)
+
         turn.store._finish_instead = finish_early
         try:
             while turn.training and done < len(steps):
@@ -101,7 +125,12 @@ def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iter
             turn.store._finish_instead = None
 
 
-def _restore(turn: Turn, objects: _Objects) -> tuple[int, object]:
+def _require_nothing_lost(turn: Turn, lost: dict[str, str]) -> None:
+    if lost := {path: cause for own in turn.ranks.gather(lost) for path, cause in own.items()}:
+        turn.differs("; ".join(lost.values()), f"if training does not depend on that, pass ignore={list(lost)}")
+
+
+def _restore(turn: Turn, objects: _Objects, variables: LoopVariables) -> tuple[int, object]:
     """Load the newest checkpoint.
 
     Returns its step, or 0 if there is none, and what it has recorded of `Turn.early_stop()`.
@@ -125,6 +154,8 @@ def _restore(turn: Turn, objects: _Objects) -> tuple[int, object]:
     if names != sorted(objects.by_name):
         raise Refused(f"{about} has {names}, not {sorted(objects.by_name)}: pass the same objects, {remedy}")
     try:
+        objects.prepare(state)
+        variables.restore(state.get("changes", []), state.get("lost", {}))
         objects.load(state)
     except LookupError as error:
         raise Refused(f"{about} has another structure ({error}): pass the same objects, {remedy}") from error
@@ -173,14 +204,28 @@ class _Objects:
         }
         self.require_variables()
 
-        trained = by_name | self._nested()
-        self._models = {name: value for name, value in trained.items() if isinstance(value, torch.nn.Module)}
-        self._optimizers = {name: value for name, value in trained.items() if isinstance(value, torch.optim.Optimizer)}
-        self._freezing = {name: Freezing(model) for name, model in self._models.items()}
-        self._initial_groups = {name: len(optimizer.param_groups) for name, optimizer in self._optimizers.items()}
+        self._models: dict[str, Any] = {}
+        self._optimizers: dict[str, Any] = {}
+        self._freezing: dict[str, Freezing] = {}
+        self._initial_groups: dict[str, int] = {}
+        self.track(by_name | self._nested())
         # The gradient that an optimizer has last applied to each parameter, and its version. Most loops leave these in
         # place until their next step, and saving them would make every checkpoint larger.
         self._applied: dict[int, tuple[weakref.ref[Any], int]] = {}
+
+    def track(self, found: dict[str, Any]) -> None:
+        """Save what `state_dict()` omits of the models and optimizers among `found`."""
+        known = {id(value) for value in (*self._models.values(), *self._optimizers.values())}
+        for name, value in found.items():
+            if isinstance(value, torch.nn.Module) and id(value) not in known:
+                self._models[name] = value
+                self._freezing[name] = Freezing(value)
+            elif isinstance(value, torch.optim.Optimizer) and id(value) not in known:
+                self._optimizers[name] = value
+                self._initial_groups[name] = len(value.param_groups)
+
+    def metric(self) -> float | None:
+        return metric_of(self._models.values())
 
     def _nested(self) -> dict[str, Any]:
         """Return the models and optimizers inside the plain values, each under a name of its own."""
@@ -232,14 +277,20 @@ class _Objects:
             },
         }
 
-    def load(self, state: dict[str, Any]) -> None:
-        for name, changes in state.get("freezing", {}).items():
-            self._freezing[name].apply(changes)
+    def prepare(self, state: dict[str, Any]) -> None:
+        """Give the models and optimizers the structure that their saved state needs.
+
+        The program may no longer have one that was not passed.
+        """
+        for name, freezing in self._freezing.items():
+            freezing.apply(state.get("freezing", {}).get(name, {}))
         parameters = self._parameters()
-        for name, groups in state.get("added_groups", {}).items():
-            for index, keys in groups.items():
-                if index >= len(self._optimizers[name].param_groups):
-                    self._optimizers[name].add_param_group({"params": [parameters[key] for key in keys]})
+        for name, optimizer in self._optimizers.items():
+            for index, keys in state.get("added_groups", {}).get(name, {}).items():
+                if index >= len(optimizer.param_groups):
+                    optimizer.add_param_group({"params": [parameters[key] for key in keys]})
+
+    def load(self, state: dict[str, Any]) -> None:
         for name, value in self.by_name.items():
             if name in self._plain:
                 restored = _restore_plain(self._plain[name], state["objects"][name])
@@ -247,8 +298,8 @@ class _Objects:
                     self.caller.assign(name, restored)
             else:
                 value.load_state_dict(state["objects"][name])
-        for name, gradients in state.get("gradients", {}).items():
-            set_gradients(_parameters_of(self._optimizers[name]), gradients)
+        for name, optimizer in self._optimizers.items():
+            set_gradients(_parameters_of(optimizer), state.get("gradients", {}).get(name, []))
 
     def _parameters(self) -> dict[tuple[str, str], Any]:
         return {

@@ -17,7 +17,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -48,7 +48,9 @@ class Turn:
     `step` is the step of the newest checkpoint, which the adapter sets when it has restored one.
     """
 
-    def __init__(self, store: Store, progress_timeout_s: float | None, lease_timeout_s: float | None) -> None:
+    def __init__(
+        self, store: Store, progress_timeout_s: float | None, lease_timeout_s: float | None, exact: bool
+    ) -> None:
         if store._is_under_every():
             raise Refused("an adapter saves by itself, and not into the folder of `run`: leave out --every")
         self.store = store
@@ -57,8 +59,9 @@ class Turn:
         self.step = 0
         # The newest round. It is the step, unless a lost round has taken that number.
         self.round = 0
-        # The round that the adapter has pinned.
-        self.pinned: int | None = None
+        # Is entered around a call of one of the program's own signal handlers.
+        self.around_handler: Callable[[], AbstractContextManager[object]] = nullcontext
+        self._exact = exact
         self._acquire = partial(store.acquire, progress_timeout_s, lease_timeout_s)
         self._lease: Lease | None = None
         self._pid = os.getpid()
@@ -73,8 +76,8 @@ class Turn:
         self._has_saved = False
         # If the newest checkpoint is not stored: the reason, and a function that tries again.
         self._unsaved: tuple[Exception, Callable[[], object] | None] | None = None
-        # Repeats the failed upload of a round that is to be pinned, which no later round replaces.
-        self._retry_pinned: Callable[[], object] | None = None
+        # Repeats the failed upload of the best round, which no later round replaces.
+        self._retry_best: Callable[[], object] | None = None
 
     def __enter__(self) -> Turn:
         self.training = self.ranks.first(self._wait_for_lease)
@@ -159,16 +162,25 @@ class Turn:
                 yield round, path, path
             else:
                 count = 1 + len(list(path.glob("rank-*.pt")))
-                if count != self.ranks.size and self._lease is not None:
-                    _log.warning(
-                        "round %s was saved by %s processes, not %s, so the result will differ",
-                        round,
-                        count,
-                        self.ranks.size,
-                    )
+                self.require_processes(round, count)
                 yield round, path / state.file_name(0), path / state.file_name(self.ranks.rank % count)
             # The first process deletes the files only when all have read them.
             self.ranks.gather(None)
+
+    def require_processes(self, round: int, count: int) -> None:
+        """Check that training goes on with the `count` of processes that have saved `round`."""
+        if self.training and count != self.ranks.size:
+            self.differs(f"round {round} was saved by {count} processes, not {self.ranks.size}", f"start {count}")
+
+    def differs(self, cause: str, remedy: str) -> None:
+        """Raise `Refused` because of a result that differs from an uninterrupted run, unless that is accepted."""
+        if self._exact:
+            raise Refused(
+                f"a resumed job {self.store.job!r} would end with another model, because {cause}: "
+                f"{remedy}, or accept that with exact=False"
+            )
+        if self.ranks.rank == 0:
+            _log.warning("a resumed job %s may end with another model, because %s", self.store.job, cause)
 
     # Stopping
 
@@ -205,7 +217,8 @@ class Turn:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         if callable(previous):
-            previous(number, frame)
+            with nullcontext() if previous is signal.default_int_handler else self.around_handler():
+                previous(number, frame)
 
     def request_stop(self, reason: int) -> None:
         self._stop = self._stop or reason
@@ -288,43 +301,49 @@ class Turn:
 
     # Saving
 
-    def save(self, step: int, content: object, check: bool = True) -> None:
-        """Serialize `content`, and hand it to the daemon."""
+    def save(
+        self,
+        step: int,
+        content: object,
+        metric: float | None,
+        check: bool = True,
+        beside: dict[str, Path] | None = None,
+    ) -> None:
+        """Serialize `content`, and hand it to the daemon. `beside` are further files of the first process, by name."""
         self._unsaved = None
         with ExitStack() as own:
             try:
                 paths = self.ranks.each(lambda: state.path_of(own.enter_context(state.stage(content, check))))
                 # The first process opens the files of the others, which can then close them.
                 folder = state.StagedFolder()
-                self.ranks.first(lambda: folder.open(paths))
+                named = {state.file_name(rank): path for rank, path in enumerate(paths)}
+                self.ranks.first(lambda: folder.open(named | (beside or {})))
             except (Refused, OSError) as error:
                 self.skip(step, error)
                 return
-        self.upload(step, folder.body())
+        self.upload(step, folder.body(), metric)
 
     def next_round(self, step: int) -> int:
         """Return the round that `upload()` gives the checkpoint of `step`."""
         return max(step, self.round + 1)
 
-    def upload(self, step: int, data: Path | Body, pin: bool = False) -> None:
-        """Hand `data` to the daemon, as the checkpoint of `step`. With `pin`, the adapter's pin moves to it."""
+    def upload(self, step: int, data: Path | Body, metric: float | None, is_best: bool = False) -> None:
+        """Hand `data` to the daemon, as the checkpoint of `step`."""
         self.step = step
         self.round = round = self.next_round(step)
 
         def put() -> None:
-            if pin:
-                self._retry_pinned = put
-            elif self._retry_pinned is not None:
+            if is_best:
+                self._retry_best = put
+            elif self._retry_best is not None:
                 with suppress(StoreError, OSError):
-                    self._retry_pinned()
+                    self._retry_best()
 
             body = files.read(data) if isinstance(data, Path) else data
-            self.store._put(round, body, pin=pin, unpin=self.pinned if pin else None)
-            self._retry_pinned = None
+            self.store._put(round, body, metric)
+            self._retry_best = None
             if round == self.round:
                 self._unsaved = None
-            if pin:
-                self.pinned = round
 
         def try_put() -> None:
             try:

@@ -91,6 +91,11 @@ def cosine_of(step: int) -> Any:
     return np.cos(step / 20)
 
 
+def take_exact(options: dict[str, Any]) -> dict[str, Any]:
+    """Remove the adapter's option from those of a trainer. The adapters of samples.py may be too old to know it."""
+    return {"exact": options.pop("exact")} if "exact" in options else {}
+
+
 def plain(
     store: Store | None,
     on_step: OnStep,
@@ -192,6 +197,7 @@ def lightning(
             ]
             return [optimizer], schedules
 
+    accepted = take_exact(options)
     network, data = begin()
     if averaged:
         network.insert(1, torch.nn.BatchNorm1d(8))
@@ -220,7 +226,7 @@ def lightning(
         if store is None:
             trainer.fit(model, *loaders)
         else:
-            fit(trainer, model, *loaders, job=store, every_n_steps=every_n_steps)
+            fit(trainer, model, *loaders, job=store, every_n_steps=every_n_steps, **accepted)
     return digest(model)
 
 
@@ -243,6 +249,7 @@ def huggingface(
     def metrics(_: Any) -> dict[str, float]:
         return {"distance": abs(trainer.state.global_step - 4)}
 
+    accepted = take_exact(options)
     begin()
     model = GPT2LMHeadModel(
         GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
@@ -272,7 +279,7 @@ def huggingface(
         if store is None:
             trainer.train()
         else:
-            output = train(trainer, store)
+            output = train(trainer, store, **accepted)
             with redirect_stdout(StringIO()):
                 trainer.log_metrics("train", output.metrics)
     return digest(model)

@@ -9,6 +9,7 @@ import errno
 import itertools
 import json
 import logging
+import math
 import multiprocessing
 import os
 import runpy
@@ -44,6 +45,7 @@ from lightning.pytorch.callbacks import (
     StochasticWeightAveraging,
 )
 from lightning.pytorch.plugins import AsyncCheckpointIO
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import jobs
 from checkpoint_store import CheckpointLost, DiskFull, LeaseLost, Refused, Stopped, Store
@@ -224,6 +226,36 @@ class Adapter(DaemonTest):
         self.cluster.control(self.job, "resume")
         self.assertEqual(self.steps_and_weights(self.store, **options, **higher_limit)[0][0], last + 1)
 
+    def check_divergence(self) -> None:
+        """The daemon learns which rounds have weights that are not finite."""
+
+        def poison(step: int) -> None:
+            if step == 10:
+                self.enterContext(register_optimizer_step_post_hook(overflow))
+
+        def overflow(optimizer: Any, *_: object) -> None:
+            optimizer.param_groups[0]["params"][0].data.fill_(math.inf)
+
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.train(self.store, poison)
+        puts = [request for request in self.proxy.requests if request.startswith("PUT")]
+        sent = ["metric=nan" in request for request in puts]
+        self.assertEqual((sent[0], sent[-1], sent), (False, True, sorted(sent)))
+
+    def check_other_process_count(self, first: str, second: str, **options: Any) -> None:
+        """A checkpoint that also has the file of a `second` process needs two, or the program's consent."""
+        with self.assertRaises(Killed):
+            self.train(self.store, kill_at(5), **options)
+        self.store.download(self.folder / "two")
+        shutil.copy(self.folder / "two" / first, self.folder / "two" / second)
+        self.cluster.store(self.job).put("next", self.folder / "two")
+
+        with self.assertRaisesRegex(Refused, "saved by 2 processes, not 1: start 2, or .*exact=False"):
+            self.train(self.store, kill_at(5), **options)
+        self.assertEqual(self.cluster.status(self.job)["state"], "failed")
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.assertEqual(self.steps_and_weights(self.store, exact=False, **options)[0][0], 5)
+
     def check_fenced(self) -> None:
         """A trainer whose lease is revoked stops with an error, and stores nothing more."""
 
@@ -258,6 +290,12 @@ class TorchTest(Adapter):
 
     def test_a_fenced_trainer_stops(self) -> None:
         self.check_fenced()
+
+    def test_weights_that_are_not_finite_are_reported(self) -> None:
+        self.check_divergence()
+
+    def test_another_number_of_processes_is_refused(self) -> None:
+        self.check_other_process_count("checkpoint.pt", "rank-1.pt")
 
     def test_a_save_that_fails_halfway_publishes_nothing(self) -> None:
         def half(_: object, file: Any) -> None:
@@ -385,28 +423,6 @@ class TorchTest(Adapter):
         self.store.forget()
         self.check_finished()
 
-    def test_a_warning_names_what_changes_and_is_not_saved(self) -> None:
-        with self.assertNoLogs("checkpoint_store.variables"):
-            self.train(self.store, int, unfreeze=True)
-        self.store.forget()
-
-        model = torch.nn.Linear(1, 1)
-        average = torch.nn.Linear(1, 1)
-        optimizer = torch.optim.Adam(model.parameters())
-        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-        noise = 1.0
-        model.temperature = 1.0
-        with self.assertLogs("checkpoint_store.variables") as logs:
-            for _ in resumable(range(2), self.store, model=model, optimizer=optimizer):
-                model(noise * torch.randn(1)).backward()
-                optimizer.step()
-                schedule.step()
-                average.bias.data.lerp_(model.bias.data, 0.1)
-                noise /= 2
-                model.temperature /= 2
-        self.assertIn("Pass average=average, noise=noise, schedule=schedule to", logs.output[0])
-        self.assertIn("changes model.temperature, which", logs.output[1])
-
     def test_objects_inside_a_dict_resume_like_those_that_are_passed_by_name(self) -> None:
         def train(store: Store | None, on_step: jobs.OnStep) -> str:
             model, data = jobs.begin()
@@ -429,18 +445,6 @@ class TorchTest(Adapter):
         self.train = train
         with self.assertNoLogs("checkpoint_store.variables"):
             self.check_resumes({4: 4, 7: 7})
-
-    def test_a_warning_names_what_cannot_be_saved_by_passing_it(self) -> None:
-        model = torch.nn.Linear(1, 1)
-        model.center = torch.zeros(1)
-        optimizer = torch.optim.SGD(model.parameters())
-        with self.assertLogs("checkpoint_store.variables") as logs:
-            for index, _ in enumerate(resumable(range(2), self.store, model=model, optimizer=optimizer)):
-                optimizer.step()
-                optimizer = torch.optim.ASGD(model.parameters())
-                model.center = model.center + index
-        self.assertRegex(str(logs.output), "advances enumerate.*replaces optimizer.*changes model.center")
-        self.assertNotIn("optimizer=optimizer", str(logs.output))
 
     def test_a_variable_of_a_function_that_has_returned_is_refused(self) -> None:
         def steps(lr: float) -> Iterator[int]:
@@ -659,6 +663,12 @@ class LightningTest(Adapter):
     def test_a_fenced_trainer_stops(self) -> None:
         self.check_fenced()
 
+    def test_weights_that_are_not_finite_are_reported(self) -> None:
+        self.check_divergence()
+
+    def test_another_number_of_processes_is_refused(self) -> None:
+        self.check_other_process_count("checkpoint.pt", "rank-1.pt")
+
     def test_saves_do_not_depend_on_lightnings_writer(self) -> None:
         """Lightning's writer ignores a PermissionError, and if asynchronous can delete the old checkpoint too early."""
         denied = PermissionError(errno.EACCES, "denied")
@@ -719,11 +729,76 @@ class LightningTest(Adapter):
                     (list(range(saved + 1, 2 * saved + 1)), self.train(None, int, callbacks=[finder()])),
                 )
 
-    def test_a_best_file_that_a_failover_loses_is_named(self) -> None:
-        with self.assertLogs("checkpoint_store", "WARNING") as logs:
-            self.check_resumes({11: 9}, make_callbacks=lambda: [ModelCheckpoint(monitor="plateau")])
-        self.assertRegex(logs.output[0], "ModelCheckpoint.*can lose the best model")
-        self.assertRegex(logs.output[1], "lacks the best model so far, .*epoch=0-step=4.ckpt")
+    def best_models(self, store: Store | None, on_step: jobs.OnStep, host: str, **options: Any) -> dict[str, Any]:
+        """Train in the folder `host`, and return the weights in the best files by name. Later epochs are worse."""
+        callback = ModelCheckpoint(self.folder / host, monitor="step", save_top_k=2)
+        self.train(store, on_step, callbacks=[callback], **options)
+        self.assertEqual(callback.best_model_path, str(self.folder / host / "epoch=0-step=4.ckpt"))
+        return {Path(path).name: torch.load(path)["state_dict"] for path in callback.best_k_models}
+
+    def test_the_best_models_reach_the_next_host_and_the_standbys(self) -> None:
+        expected = self.best_models(None, int, "plain")
+        for index, options in enumerate((dict, lambda: {"plugins": [AsyncCheckpointIO()]})):
+            self.store.forget()
+            with self.assertRaises(Killed):
+                self.best_models(self.store, kill_at(11), "dead", **options())
+            shutil.rmtree(self.folder / "dead")
+            for host in (f"next-{index}", f"standby-{index}"):
+                torch.testing.assert_close(self.best_models(self.store, int, host), expected, rtol=0, atol=0)
+
+    def test_a_standby_gets_the_last_model_of_the_default_callback(self) -> None:
+        self.train(self.store, int)
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.train(self.store, int, callbacks=[callback := ModelCheckpoint(self.folder)])
+        self.assertEqual(torch.load(callback.best_model_path)["global_step"], STEPS)
+
+    def test_another_runs_files_of_the_same_names_are_set_aside(self) -> None:
+        for monitor in (None, "step"):
+            folder = self.folder / str(monitor)
+            options = {"make_callbacks": partial(lambda *args: [ModelCheckpoint(*args)], folder, "model", monitor)}
+            self.store.forget()
+            with self.assertRaises(Killed):
+                self.train(self.store, kill_at(5), **options)
+            with self.assertNoLogs("checkpoint_store", "WARNING"), self.assertRaises(Killed):
+                self.train(self.store, kill_at(5), **options)
+
+            (folder / "model.ckpt").write_text("of another run")
+            with self.assertLogs("checkpoint_store", "WARNING"):
+                self.train(self.store, int, **options)
+            self.assertEqual([path.read_text() for path in folder.glob("_set-aside/*/*")], ["of another run"])
+            self.assertEqual(torch.load(folder / "model.ckpt")["global_step"], 4 if monitor else STEPS)
+
+    def test_a_job_does_not_finish_without_its_best_model(self) -> None:
+        with self.assertRaises(Killed):
+            self.best_models(self.store, kill_at(11), "dead")
+        self.store.download(self.folder / "edited")
+        shutil.rmtree(self.folder / "edited/best")
+        self.cluster.store(self.job).put("next", self.folder / "edited")
+
+        with self.assertRaisesRegex(Refused, "lacks the best model, .*next/epoch=0-step=4.ckpt: copy it"):
+            self.best_models(self.store, int, "next")
+        self.assertEqual(self.cluster.status(self.job)["state"], "failed")
+        shutil.copytree(self.folder / "dead", self.folder / "next", dirs_exist_ok=True)
+        self.best_models(self.store, kill_at(STEPS), "next")
+        self.assertEqual(self.cluster.status(self.job)["state"], "finished")
+
+    def test_a_stream_resumes_in_its_order_or_not_at_all(self) -> None:
+        class Shuffled(Stream):
+            def __iter__(self) -> Iterator[Any]:
+                return (self.items[index] for index in torch.randperm(len(self.items)))
+
+        class Noisy(Stream):
+            def __iter__(self) -> Iterator[Any]:
+                return ((inputs + torch.rand(1), target) for inputs, target in self.items)
+
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.check_resumes({3: 3, 11: 11}, stream=partial(Shuffled, passes=1), workers=1, every_n_steps=1)
+            self.check_resumes({11: 11}, stream=partial(Noisy, passes=1), every_n_steps=1)
+            self.store.forget()
+            with self.assertRaises(Killed):
+                self.train(self.store, kill_at(3), stream=partial(Stream, passes=1), every_n_steps=1)
+            with self.assertRaisesRegex(Refused, "another order.*exact=False"):
+                self.train(self.store, int, stream=lambda items: Stream(items[::-1], 1), every_n_steps=1)
 
     def test_fast_dev_run_leaves_the_job_alone(self) -> None:
         with self.assertLogs("checkpoint_store", "WARNING"):
@@ -855,7 +930,7 @@ class HuggingFaceTest(Adapter):
 
     def test_the_best_model_of_a_dead_host_is_loaded_at_the_end(self) -> None:
         self.check_resumes({5: 5, 13: 13}, **self.BEST)
-        self.assertEqual([entry.round for entry in self.store.history() if entry.pinned], [4])
+        self.assertIn(4, self.cluster.rounds(self.job))
 
     def test_no_extra_step_is_trained_from_the_last_checkpoint(self) -> None:
         self.check_finished(lambda: {"max_steps": 7})
@@ -926,11 +1001,35 @@ class HuggingFaceTest(Adapter):
         # The evaluation comes after the step's save.
         self.check_early_stop(8, {"num_train_epochs": 5}, **{**options, "eval_strategy": "epoch"})
 
-    def test_the_best_round_is_pinned_at_once_and_with_a_warning(self) -> None:
-        with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Killed):
-            self.train(self.store, kill_at(5), **self.BEST)
-        self.assertIn("even if you pin it too", logs.output[0])
-        self.assertEqual([entry.round for entry in self.store.history() if entry.pinned], [4])
+    def test_the_best_round_is_retained_beside_the_users_pins_and_retention(self) -> None:
+        def pin_first_best(step: int) -> None:
+            if step == 3:
+                self.store.wait()
+                self.store.pin(2)
+
+        self.store.set_retention(last=3)
+        self.train(self.store, pin_first_best, **self.BEST)
+        history = [(entry.round, entry.pinned) for entry in self.store.history()]
+        self.assertEqual(history[-2:], [(4, False), (2, True)])
+        self.assertEqual(len(history), 5)
+
+    def test_the_best_round_is_retained_if_a_greater_metric_is_better(self) -> None:
+        # The metric is greatest at step 2, and equal at step 6.
+        self.train(self.store, int, **{**self.BEST, "greater_is_better": True, "max_steps": 6})
+        self.assertEqual([entry.round for entry in self.store.history() if entry.metric is not None], [2])
+
+    def test_a_job_does_not_finish_without_its_best_model(self) -> None:
+        with self.assertRaises(Killed):
+            self.train(self.store, kill_at(11), **self.BEST)
+        self.store.download(self.folder / "newest")
+        self.store.forget()
+        self.cluster.store(self.job).put(10, self.folder / "newest")
+        for _ in range(2):
+            with self.assertRaisesRegex(Refused, "no longer has its best checkpoint, of step 4"):
+                self.train(self.store, int, **self.BEST)
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.train(self.store, int, exact=False, **self.BEST)
+        self.assertEqual(self.cluster.status(self.job)["state"], "finished")
 
     def test_the_failed_upload_of_the_best_round_is_repeated_before_the_next_one(self) -> None:
         # Every second step is saved, and the fourth is the best.
@@ -941,7 +1040,7 @@ class HuggingFaceTest(Adapter):
             self.assertRaises(Killed),
         ):
             self.train(self.store, kill_at(7), **self.BEST)
-        self.assertEqual([(entry.round, entry.pinned) for entry in self.store.history()], [(6, False), (4, True)])
+        self.assertEqual([(entry.round, entry.metric) for entry in self.store.history()], [(6, None), (4, 0)])
 
     def test_numpy_rates_are_restored(self) -> None:
         self.check_resumes({11: 11}, cosine=True)
@@ -960,13 +1059,13 @@ class HuggingFaceTest(Adapter):
         [aside] = (output / "_set-aside").iterdir()
         self.assertIn(f"moved checkpoint-16 to {aside}", logs.output[0])
         self.assertEqual({name: (aside / name).read_bytes() for name in before}, before)
-        # Later failures leave only small folders, which must not push that one out.
+        # None of these is deleted, however many there are.
         for number in range(5):
             (aside.parent / f"2000T00Z-{number}").mkdir()
         (output / "checkpoint-99").mkdir()
         with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(Killed):
             self.train(self.store, kill_at(3), output_dir=str(output))
-        self.assertEqual((aside.exists(), len(list(aside.parent.iterdir()))), (True, 4))
+        self.assertEqual((aside.exists(), len(list(aside.parent.iterdir()))), (True, 7))
         for small in set(aside.parent.iterdir()) - {aside}:
             shutil.rmtree(small)
         # A folder that the store has is not kept twice.
@@ -986,6 +1085,12 @@ class HuggingFaceTest(Adapter):
 
     def test_a_fenced_trainer_stops(self) -> None:
         self.check_fenced()
+
+    def test_weights_that_are_not_finite_are_reported(self) -> None:
+        self.check_divergence()
+
+    def test_another_number_of_processes_is_refused(self) -> None:
+        self.check_other_process_count("rng_state.pth", "rng_state_1.pth")
 
     def test_a_checkpoint_without_optimizer_or_schedule_is_refused(self) -> None:
         with self.assertRaises(Killed):
