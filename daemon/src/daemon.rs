@@ -263,7 +263,7 @@ impl Daemon {
         tasks.spawn(async move {
             let (never, ..) = tokio::join!(
                 leases.maintain_leases(),
-                leases.free_finished_replays(),
+                leases.free_finished_jobs(),
                 joins.complete_joins(&own)
             );
             match never {}

@@ -46,11 +46,20 @@ class StoreTest(DaemonTest):
         self.assertEqual(self.store.put("next", b"five").round, 5)
         self.assertEqual((self.proxy.count("PUT"), self.cluster.rounds(self.job)), (3, [5, 4]))
 
+    def test_a_retention_setting_that_is_left_out_stays_as_it_is(self) -> None:
+        self.store.set_retention(last=3, best=1, mode="max")
+        for round in range(1, 7):
+            self.store.put(round, bytes(round), metric=0.9 if round == 2 else 0.1)
+        self.store.set_retention(every_round=True)
+        self.assertEqual(self.cluster.rounds(self.job), [6, 5, 4, 2])
+        self.store.set_retention(best=0)
+        self.assertEqual(self.cluster.rounds(self.job), [6, 5, 4])
+
     def test_retention_keeps_the_last_the_best_and_the_pinned(self) -> None:
         self.store.set_retention(last=1, best=1, mode="max")
         self.store.put(1, b"1", metric=-1e-7)
         self.store.pin(1)
-        for round, metric in [(2, 1e20), (3, 0.5), (4, None)]:
+        for round, metric in [(2, 1e20), (3, None), (4, None)]:
             self.store.put(round, bytes(round), metric=metric)
         history = [(entry.round, entry.metric, entry.pinned) for entry in self.store.history()]
         self.assertEqual(history, [(4, None, False), (2, 1e20, False), (1, -1e-7, True)])

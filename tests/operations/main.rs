@@ -6,6 +6,7 @@
 mod backup;
 mod cluster;
 mod damage;
+mod failures;
 mod folders;
 mod formats;
 mod hosts;

@@ -11,10 +11,9 @@ use super::{Connection, print_json, print_line, progress_bar, stop_signal};
 use crate::BadInput;
 use crate::cli::paths::own_path;
 use crate::client::{Client, RETRY_TIMEOUT};
-use crate::cluster::{Role, Status};
 use crate::durable;
 use crate::http::CheckpointInfo;
-use crate::jobs::{JobName, MAX_RETAINED, Mode, Retention, Saved};
+use crate::jobs::{JobName, Mode, Retention, RetentionChange, Saved};
 use crate::view::{Table, size};
 
 /// The environment variables through which `run` passes the job name, the lease token and its folder to its
@@ -81,14 +80,6 @@ pub(super) fn report_save(saved: &Saved) -> String {
     )
 }
 
-async fn warn_if_stale(client: &Client) {
-    let status = client.get::<Status>("/v1/status").await;
-    if status.is_ok_and(|status| !status.hosts.iter().any(|host| host.role == Role::Leader && host.reachable))
-    {
-        eprintln!("warning: this host cannot reach a leader, so there may be newer checkpoints");
-    }
-}
-
 #[derive(Debug, Args)]
 pub(super) struct LsArgs {
     /// List all checkpoints of this job, and count their intact copies on the reachable hosts. By default,
@@ -107,7 +98,6 @@ impl LsArgs {
         let of_job = |job| format!("/v1/jobs/{job}/checkpoints?replicas=true");
         let path = self.job.as_ref().map_or("/v1/jobs".into(), of_job);
         let listed: Vec<CheckpointInfo> = self.connection.client().retrying(RETRY_TIMEOUT).get(&path).await?;
-        warn_if_stale(&self.connection.client()).await;
         if let Some(job) = self.job.as_ref().filter(|_| listed.is_empty()) {
             self.connection.client().job(job).await?;
         }
@@ -169,7 +159,6 @@ impl GetArgs {
         if is_empty_folder && !download.is_folder {
             bail!(BadInput(format!("the checkpoint is a file, and {shown} is a folder; name a new file")));
         }
-        warn_if_stale(&client).await;
 
         let round = download.round;
         let bar = progress_bar();
@@ -215,33 +204,15 @@ impl RoundArgs {
 pub(super) struct RetainArgs {
     #[command(flatten)]
     job: JobArgs,
-    /// Keep this many of the newest checkpoints. A new job keeps 2.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=MAX_RETAINED as i64))]
-    last: Option<u8>,
-    /// Also keep this many checkpoints with the best metric (see `put --metric`). For a new job, this is 0.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=MAX_RETAINED as i64))]
-    best: Option<u8>,
-    /// Whether --best prefers a lower or a higher metric.
-    #[arg(long, value_enum)]
-    mode: Option<Mode>,
-    /// Replicate every save of a training program, even if it has to wait. By default, a newer save replaces one
-    /// that still waits for the network.
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    every_round: Option<bool>,
+    #[command(flatten)]
+    change: RetentionChange,
 }
 
 impl RetainArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let old: Retention = self.job.call(Method::GET, "/retention", &()).await?;
-        let new @ Retention { last, best, mode, every_round } = Retention {
-            last: self.last.map_or(old.last, usize::from),
-            best: self.best.map_or(old.best, usize::from),
-            mode: self.mode.unwrap_or(old.mode),
-            every_round: self.every_round.unwrap_or(old.every_round),
-        };
-        if new != old {
-            self.job.call::<Retention>(Method::PUT, "/retention", &new).await?;
-        }
+        let method = if self.change == RetentionChange::default() { Method::GET } else { Method::PUT };
+        let Retention { last, best, mode, every_round } =
+            self.job.call(method, "/retention", &self.change).await?;
         let order = if mode == Mode::Min { "lowest" } else { "highest" };
         let best = if best > 0 { format!(", the {best} with the {order} metric,") } else { String::new() };
         let every = if every_round { "; no round is skipped" } else { "" };

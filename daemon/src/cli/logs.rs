@@ -1,4 +1,4 @@
-//! `logs`: prints the output of a job's ServerApp.
+//! `logs`: prints a job's events, and the output that was stored with them.
 
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -8,9 +8,10 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::checkpoints::JobArgs;
+use super::print_line;
 use crate::client::{Client, RETRY_TIMEOUT, code_of};
 use crate::http::Code;
-use crate::jobs::{JobName, JobState, LogPart};
+use crate::jobs::{JobName, JobState, JobStatus, LogPart};
 use crate::view::absence_warning;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,10 +61,9 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
         }
 
         if !follow {
-            if part.lines.is_empty() {
-                client.job(job).await?;
-                warn(&format!("job {job} has no log; only the output of a Flower ServerApp is stored"));
-            } else if !part.is_current {
+            if part.is_current {
+                print_pending(&client.job(job).await?);
+            } else {
                 warn("no leader answers, so the newest lines may be missing");
             }
             return Ok(());
@@ -80,6 +80,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
                 if status.needs_resume
                     || failed_since.get_or_insert_with(Instant::now).elapsed() >= FAILED_AFTER
                 {
+                    print_pending(&status);
                     bail!("job {job} has failed: {}", status.last_error.unwrap_or_default());
                 }
             }
@@ -87,6 +88,11 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Prints the end of a training program that has disappeared. The log gets it only when the job goes on.
+fn print_pending(status: &JobStatus) {
+    status.events.iter().filter(|event| event.version.is_none()).for_each(print_line);
 }
 
 fn warn(text: &str) {

@@ -86,7 +86,7 @@ enum Command {
     Status(operate::StatusArgs),
     /// Show the state of every job.
     Jobs(jobs::JobsArgs),
-    /// Print the output of a job's Flower ServerApp, as one log across failovers.
+    /// Print who has run a job and why that ended, with the output of failed commands or of a Flower ServerApp.
     #[command(
         after_help = "With --follow, the exit code is 0 if the job has finished, and 1 if it has failed."
     )]

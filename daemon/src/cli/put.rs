@@ -33,7 +33,7 @@ pub(super) struct PutArgs {
     round: Option<u64>,
     /// A score for the checkpoint, such as its loss. `retain --best` ranks checkpoints by it.
     ///
-    /// If it is nan or infinite, the checkpoint is stored without a score.
+    /// If it is nan or infinite, the checkpoint is stored without a score, and the job keeps its last round with one.
     #[arg(long, value_name = "X", allow_hyphen_values = true)]
     metric: Option<String>,
     /// Pin the checkpoint, so that it is neither skipped nor deleted.
@@ -49,24 +49,22 @@ pub(super) struct PutArgs {
 }
 
 impl PutArgs {
-    /// Returns the metric if it can rank the checkpoint. A diverged or missing loss must not stop a trainer.
+    /// Parses the metric. A missing loss must not stop a training program.
     fn metric(&self) -> Result<Option<f64>, BadInput> {
         let Some(text) = &self.metric else { return Ok(None) };
-        match text.trim().parse::<f64>() {
-            Ok(metric) if metric.is_finite() => Ok(Some(metric)),
-            Err(_) if self.job.lease().is_none() => {
-                Err(BadInput(format!("--metric {text:?}: use a number, such as 0.31")))
-            }
-            _ => {
-                eprintln!("checkpoint-store: warning: ignoring --metric {text:?}: not a finite number");
-                Ok(None)
-            }
+        let metric = text.trim().parse::<f64>().ok();
+        if metric.is_none() && self.job.lease().is_none() {
+            return Err(BadInput(format!("--metric {text:?}: use a number, such as 0.31")));
         }
+        if !metric.is_some_and(f64::is_finite) {
+            eprintln!("checkpoint-store: warning: ignoring --metric {text:?}: not a finite number");
+        }
+        Ok(metric)
     }
 
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let options =
-            PutOptions { round: self.round, metric: self.metric()?, pin: self.pin, ..PutOptions::default() };
+            PutOptions { round: self.round, pin: self.pin, ..PutOptions::with_metric(self.metric()?) };
         let exclude = self.exclude.clone().with_environment()?;
         if let Some(token) = self.job.lease() {
             return self.save(token, options, &exclude).await;

@@ -18,13 +18,15 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::extract::{Json, Path, Problem, Query};
-use super::page::{self, Overview};
+use super::page::{self, Histories, Overview};
 use crate::cluster::{AddressList, Cluster, Directory, Host, Operation, RecoveryPlan, Status, Trainers};
-use crate::jobs::{Catalog, JobName, JobStatus, Metrics};
+use crate::jobs::{Catalog, JobName, JobState, JobStatus, Metrics};
 use crate::view::{self, JobsAttendance};
 
 /// The page plots this many jobs: those that have stored a checkpoint most recently.
 const PLOTTED_JOBS: usize = 3;
+/// Enough for the output of a failed command and the events around it.
+const SHOWN_LOG_LINES: usize = 60;
 /// How long the page waits for a job's metrics, which may be on other hosts.
 const PLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -226,10 +228,7 @@ async fn remove_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Resu
 
 async fn overview(cluster: &Cluster) -> Overview {
     let jobs = async { cluster.jobs().ok()?.statuses().await.ok() };
-    let catalogs = async {
-        let jobs = cluster.jobs().ok()?;
-        Some(jobs.list().await.unwrap_or_else(|_| Catalog::all(&jobs.store().known())))
-    };
+    let catalogs = async { Some(cluster.jobs().ok()?.list_or_local().await) };
     let (status, jobs, catalogs) = tokio::join!(cluster.status(), jobs, catalogs);
     Overview { status, jobs, catalogs: catalogs.unwrap_or_default() }
 }
@@ -237,7 +236,7 @@ async fn overview(cluster: &Cluster) -> Overview {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct PageQuery {
-    /// The job whose metrics are plotted. By default, the three with the newest checkpoints are.
+    /// The job whose events, log and metrics are shown. By default, those of up to three jobs are.
     job: Option<JobName>,
 }
 
@@ -269,6 +268,20 @@ async fn attendance(cluster: &Cluster, jobs: &[JobStatus], wanted: Option<&JobNa
     join_all(view::attended_jobs(jobs, wanted).into_iter().map(read)).await.into_iter().flatten().collect()
 }
 
+/// Returns the end of the log of the `wanted` job, or else of those that have an error and are not finished.
+async fn log_ends(cluster: &Cluster, jobs: &[JobStatus], wanted: Option<&JobName>) -> Vec<(JobName, String)> {
+    let is_shown = |status: &&JobStatus| match wanted {
+        Some(job) => *job == status.job,
+        None => status.last_error.is_some() && status.state != JobState::Finished,
+    };
+    let read = async |status: &JobStatus| {
+        let lines = timeout(PLOT_TIMEOUT, cluster.jobs().ok()?.log(&status.job, 0)).await.ok()?.ok()?.lines;
+        let end = &lines[lines.len().saturating_sub(SHOWN_LOG_LINES)..];
+        (!end.is_empty()).then(|| (status.job.clone(), end.join("\n")))
+    };
+    join_all(jobs.iter().filter(is_shown).take(PLOTTED_JOBS).map(read)).await.into_iter().flatten().collect()
+}
+
 /// A read-only page with hosts, jobs, their metrics and checkpoints.
 #[utoipa::path(get, path = "/", params(PageQuery), responses((status = 200, content(("text/html")))))]
 async fn status_page(
@@ -281,9 +294,14 @@ async fn status_page(
         overview.hide_private_text();
     }
 
-    let attendance = attendance(&cluster, overview.jobs.as_deref().unwrap_or_default(), job.as_ref()).await;
-    let plotted = plotted(&cluster, &overview.catalogs, job).await;
-    let page = page::render(&overview, &attendance, &plotted, OffsetDateTime::now_utc());
+    let jobs = overview.jobs.as_deref().unwrap_or_default();
+    let histories = Histories {
+        events: view::events(jobs, job.as_ref()),
+        logs: if public.is_some() { Vec::new() } else { log_ends(&cluster, jobs, job.as_ref()).await },
+        attendance: attendance(&cluster, jobs, job.as_ref()).await,
+        plotted: plotted(&cluster, &overview.catalogs, job).await,
+    };
+    let page = page::render(&overview, &histories, OffsetDateTime::now_utc());
     ([(header::CONTENT_SECURITY_POLICY, page::POLICY)], Html(page))
 }
 

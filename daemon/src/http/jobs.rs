@@ -25,7 +25,7 @@ use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
     Activity, Catalog, Change, Control, Fence, Identity, JobName, JobStatus, Jobs, LeaseClaim, LeaseState,
-    LogPart, Metrics, PutOptions, Release, Retention, Saved, Stored, Terms,
+    LogPart, Metrics, PutOptions, Release, Retention, RetentionChange, Saved, Stored, Terms,
 };
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
@@ -51,7 +51,7 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(finish))
         .routes(routes!(release))
         .routes(routes!(statuses))
-        .routes(routes!(log))
+        .routes(routes!(log, log_failed_output))
         .routes(routes!(job_metrics))
         .routes(routes!(stop))
         .routes(routes!(resume))
@@ -243,8 +243,8 @@ struct LeaseRequest {
     /// End the lease if its holder neither stores a checkpoint, reads one nor reports progress for this many
     /// seconds. A slow request counts as progress while it moves bytes; one that hangs or keeps failing does not.
     progress_timeout_s: Option<f64>,
-    /// Give the lease to a standby only after this host has been silent for this many seconds. The default and
-    /// minimum is the upper election timeout.
+    /// Give the lease to a standby only after this host has been silent for this many seconds. The minimum is
+    /// the upper election timeout. That is also the default, unless the host has saves that are not replicated yet.
     lease_timeout_s: Option<f64>,
     /// Refuse checkpoints under this lease that are not folders, or that have no data.
     #[serde(default)]
@@ -403,7 +403,7 @@ struct LogQuery {
     from: u64,
 }
 
-/// Read the output of a job's Flower ServerApp, as one log across failovers.
+/// Read a job's log: its events, the last output of failed commands, and the output of a Flower ServerApp.
 #[utoipa::path(get, path = "/v1/jobs/{job}/log", params(OfJob, LogQuery), responses((status = 200, body = LogPart)))]
 async fn log(
     Ready(jobs): Ready,
@@ -411,6 +411,25 @@ async fn log(
     Query(LogQuery { from }): Query<LogQuery>,
 ) -> Answer<LogPart> {
     Ok(Json(jobs.log(&job, from).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct FailedOutput {
+    /// What the command has printed last. The log keeps 50 lines.
+    output: String,
+}
+
+/// Add the last output of a failed training program to its job's log. Its lease may have ended already.
+#[utoipa::path(post, path = "/v1/jobs/{job}/log", params(OfJob, LeaseQuery), request_body = FailedOutput, responses((status = 204)))]
+async fn log_failed_output(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(LeaseQuery { lease }): Query<LeaseQuery>,
+    Json(FailedOutput { output }): Json<FailedOutput>,
+) -> Result<StatusCode, Problem> {
+    jobs.log_failed_output(&job, lease, output).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Read the metrics of a job's Flower app, as the status page plots them. Long series are thinned.
@@ -472,13 +491,15 @@ async fn retention(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answ
     Ok(Json(jobs.catalog(&job, None).await?.retention))
 }
 
-/// Set a job's retention policy. Checkpoints that the new policy does not keep are deleted at once.
-#[utoipa::path(put, path = "/v1/jobs/{job}/retention", params(OfJob), request_body = Retention, responses((status = 200, body = Retention)))]
+/// Change the given settings of a job's retention policy. Checkpoints that the new policy does not keep are deleted at
+/// once.
+#[utoipa::path(put, path = "/v1/jobs/{job}/retention", params(OfJob), request_body = RetentionChange, responses((status = 200, body = Retention)))]
 async fn set_retention(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
-    Json(retention): Json<Retention>,
+    Json(change): Json<RetentionChange>,
 ) -> Answer<Retention> {
+    let retention = change.applied_to(jobs.catalog(&job, None).await?.retention);
     Ok(Json(jobs.change(&job, Change::Retain(retention)).await?.retention))
 }
 
@@ -504,8 +525,7 @@ async fn rollback(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Reader {
-    /// The fencing token of the job's lease. Without a token, the answer may be stale if this node cannot
-    /// reach the leader.
+    /// The fencing token of the job's lease, which its holder must pass to resume.
     lease: Option<u64>,
 }
 
@@ -513,8 +533,7 @@ struct Reader {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Lister {
-    /// The fencing token of the job's lease. Without a token, the answer may be stale if this node cannot
-    /// reach the leader.
+    /// The fencing token of the job's lease, which its holder must pass to resume.
     lease: Option<u64>,
     /// Ask all hosts which checkpoints they have intact, and list those hosts in `replicas`.
     #[serde(default)]
@@ -629,8 +648,7 @@ async fn files(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Downloader {
-    /// The fencing token of the job's lease. Without a token, the answer may be stale if this node cannot
-    /// reach the leader.
+    /// The fencing token of the job's lease, which its holder must pass to resume.
     lease: Option<u64>,
     /// Leave out the folder `.replay`, in which a Flower job keeps the models of earlier rounds.
     #[serde(default)]
@@ -754,7 +772,7 @@ struct Writer {
     /// An alternative to `lease`: the write is accepted only if this node is the leader of this epoch.
     epoch: Option<String>,
     /// A score, such as the loss, by which the job's retention policy selects the best checkpoints. If it is not
-    /// finite, the checkpoint is stored without one.
+    /// finite, the checkpoint is stored without one, and the job's status names the last round with a finite one.
     metric: Option<f64>,
     /// Pin the checkpoint.
     #[serde(default)]
@@ -813,8 +831,8 @@ async fn upload(
         let job = &selected.job;
         let round = selected.round("next")?;
         let fence = writer.fence()?;
-        let metric = writer.metric.filter(|metric| metric.is_finite());
-        let options = PutOptions { round, metric, pin: writer.pin, unpin: writer.unpin, amend: writer.amend };
+        let Writer { metric, pin, unpin, amend, .. } = writer;
+        let options = PutOptions { round, pin, unpin, amend, ..PutOptions::with_metric(metric) };
         if writer.amend.is_some()
             && (writer.defer || options != PutOptions { amend: writer.amend, ..PutOptions::default() })
         {

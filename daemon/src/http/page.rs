@@ -21,7 +21,9 @@ table { border-collapse: collapse; width: 100% }
 th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px solid #8884 }
 #hosts table, #jobs table { min-width: 50rem }
 #attendance { max-height: 24rem; overflow-y: auto }
-.machine { white-space: nowrap }
+#events table { min-width: 40rem }
+.log { max-height: 24rem; display: flex; flex-direction: column-reverse }
+.machine, .time { white-space: nowrap }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
 p { overflow-wrap: anywhere }
 nav a { margin-right: .6rem; white-space: nowrap }
@@ -58,6 +60,7 @@ impl Overview {
             job.warnings.clear();
             let reasons =
                 job.machines.iter_mut().flat_map(|machine| [&mut machine.reason, &mut machine.warning]);
+            job.events.iter_mut().for_each(|event| event.error = None);
             for text in reasons.chain([&mut job.last_error]).flatten() {
                 *text = "see `checkpoint-store jobs`".into();
             }
@@ -65,12 +68,16 @@ impl Overview {
     }
 }
 
-pub(super) fn render(
-    overview: &Overview,
-    attendance: &JobsAttendance,
-    plotted: &[(JobName, Metrics)],
-    now: OffsetDateTime,
-) -> String {
+/// What the page shows of the past of the job that the reader has chosen, or else of the most interesting ones.
+pub(super) struct Histories {
+    pub(super) events: Option<Table>,
+    /// The end of each log.
+    pub(super) logs: Vec<(JobName, String)>,
+    pub(super) attendance: JobsAttendance,
+    pub(super) plotted: Vec<(JobName, Metrics)>,
+}
+
+pub(super) fn render(overview: &Overview, histories: &Histories, now: OffsetDateTime) -> String {
     let status = &overview.status;
     let Banner { class, title, lines } = Banner::new(overview);
     let (hour, minute, second) = now.to_hms();
@@ -90,7 +97,7 @@ pub(super) fn render(
                 p #verdict .(class) { @for line in lines { (line) br; } }
                 p { span #age {} " It shows " (now.date()) (format!(" {hour:02}:{minute:02}:{second:02} UTC.")) }
                 (links(status))
-                div #details { (details(overview, attendance, plotted)) }
+                div #details { (details(overview, histories)) }
             }
         }
     };
@@ -145,8 +152,7 @@ fn links(status: &Status) -> Markup {
 
 fn details(
     Overview { status, jobs, catalogs }: &Overview,
-    attendance: &JobsAttendance,
-    plotted: &[(JobName, Metrics)],
+    Histories { events, logs, attendance, plotted }: &Histories,
 ) -> Markup {
     html! {
         @for warning in jobs.iter().flatten().filter_map(view::absence_warning) { p.warning { (warning) } }
@@ -160,6 +166,14 @@ fn details(
                 Some(jobs) => (table(&view::jobs(jobs))),
                 None => p { (NO_LEADER) },
             }
+        }
+        @if let Some(events) = events {
+            h2 { "Events" }
+            section #events { (table(events)) }
+        }
+        @for (job, log) in logs {
+            h2 { "End of the log of " (job) }
+            section.log { pre { (log) } }
         }
         @if let Some(machines) = jobs.as_deref().and_then(view::machines) {
             h2 { "Machines" }
@@ -198,11 +212,12 @@ fn table(Table { header, rows, notes }: &Table) -> Markup {
                 tr {
                     @for (title, text) in header.iter().zip(row) {
                         @match *title {
-                            // In the table of jobs, a name links to that job's plots.
+                            // In the table of jobs, a name links to that job's events and plots.
                             "Job" if header.contains(&"Standbys") => td { a href={ "?job=" (text) } { (text) } },
                             "State" => td.(text) { (text) },
                             "Machine" => td.machine { (text) },
                             "Stored" | "Lag" => td.number.elapsed { (text) },
+                            "Time" => td.time { (text) },
                             "Digest" => td { code { (text) } },
                             _ => td class=[number(title)] { (text) },
                         }

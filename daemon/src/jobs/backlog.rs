@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::catalog::{BASE_FILE, Catalog, Change, Content, PutOptions, Retention, Stored};
+use super::catalog::{BASE_FILE, Catalog, Change, Content, PutOptions, Stored};
 use crate::Error;
 use crate::error::error_line;
 
@@ -70,6 +70,12 @@ pub struct Lag {
     /// The size of the save that is replicated next.
     #[serde(default)]
     pub bytes: u64,
+    /// How many saves are not replicated, including those that a newer one has replaced.
+    #[serde(default)]
+    pub saves: u64,
+    /// How long the training program has worked for these saves.
+    #[serde(default)]
+    pub work_s: u64,
 }
 
 #[derive(Debug)]
@@ -78,6 +84,10 @@ struct Save {
     upload: Upload,
     /// The time of this save, or of the oldest one that it has replaced. Unlike the wall clock, it does not jump.
     since: Instant,
+    /// How many saves it stands for, with those that it has replaced.
+    count: u64,
+    /// The time that the training program has taken for them.
+    work: Duration,
     /// Whether the leader may have committed it.
     was_sent: bool,
     /// Whether a request, such as for a pin, waits for exactly this round.
@@ -94,6 +104,8 @@ pub(super) struct Backlog {
     failure: Option<String>,
     /// Set after a refusal, until a new save arrives.
     paused_until: Option<Instant>,
+    /// When the work for the next save began.
+    working_since: Option<Instant>,
 }
 
 impl Backlog {
@@ -102,9 +114,23 @@ impl Backlog {
         let save = |upload: Upload| {
             let age = Duration::from_secs(unix_s.saturating_sub(upload.since_unix_s));
             let since = now.checked_sub(age).unwrap_or(now);
-            Some(Save { round: upload.options.round?, upload, since, was_sent: true, is_wanted: false })
+            let round = upload.options.round?;
+            Some(Save {
+                round,
+                upload,
+                since,
+                count: 1,
+                work: Duration::ZERO,
+                was_sent: true,
+                is_wanted: false,
+            })
         };
         Self { saves: uploads.into_iter().filter_map(save).collect(), ..Self::default() }
+    }
+
+    /// Records that the work for the next save begins. Returns how long the previous work has taken.
+    pub(super) fn begin_work(&mut self, now: Instant) -> Duration {
+        self.working_since.replace(now).map_or(Duration::ZERO, |since| now - since)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -144,8 +170,13 @@ impl Backlog {
 
     pub(super) fn lag(&self, now: Instant) -> Option<Lag> {
         let oldest = self.saves.front()?;
-        let bytes = Content::of(&oldest.upload.blob).bytes;
-        Some(Lag { saved_round: self.saved_round()?, age_s: (now - oldest.since).as_secs(), bytes })
+        Some(Lag {
+            saved_round: self.saved_round()?,
+            age_s: (now - oldest.since).as_secs(),
+            bytes: Content::of(&oldest.upload.blob).bytes,
+            saves: self.saves.iter().map(|save| save.count).sum(),
+            work_s: self.saves.iter().map(|save| save.work).sum::<Duration>().as_secs(),
+        })
     }
 
     /// Records a `catalog` that the leader has returned.
@@ -181,7 +212,16 @@ impl Backlog {
 
         let is_repeat = after.version == before.version && !self.is_empty();
         if !is_repeat {
-            self.saves.push_back(Save { round, upload, since: now, was_sent: false, is_wanted: false });
+            let work = self.begin_work(now);
+            self.saves.push_back(Save {
+                round,
+                upload,
+                since: now,
+                count: 1,
+                work,
+                was_sent: false,
+                is_wanted: false,
+            });
             self.drop_replaced(usize::from(is_sending));
         }
         self.paused_until = None;
@@ -194,11 +234,13 @@ impl Backlog {
         self.uploads().fold(catalog, |catalog, upload| upload.added_to(&catalog).unwrap_or(catalog))
     }
 
-    /// Drops the saves from position `first` on that are neither the newest, nor pinned, nor among the best.
+    /// Drops the saves from position `first` on that are neither the newest nor retained for another reason.
     fn drop_replaced(&mut self, first: usize) {
-        let Some(known) = self.catalog.clone().filter(|known| !known.retention.every_round) else { return };
-        let needed =
-            self.applied_to(Catalog { retention: Retention { last: 1, ..known.retention }, ..known });
+        let Some(mut known) = self.catalog.clone().filter(|known| !known.retention.every_round) else {
+            return;
+        };
+        known.retention.last = 1;
+        let needed = self.applied_to(known);
 
         for at in (first..self.saves.len().saturating_sub(1)).rev() {
             let Save { round, is_wanted, .. } = self.saves[at];
@@ -210,9 +252,12 @@ impl Backlog {
 
     /// Drops the save at position `at`. The next one inherits its lag.
     fn replace_by_next(&mut self, at: usize) {
-        self.saves[at + 1].since = self.saves[at].since;
-        self.saves[at + 1].upload.since_unix_s = self.saves[at].upload.since_unix_s;
-        self.saves.remove(at);
+        let Some(replaced) = self.saves.remove(at) else { return };
+        let next = &mut self.saves[at];
+        next.since = replaced.since;
+        next.upload.since_unix_s = replaced.upload.since_unix_s;
+        next.count += replaced.count;
+        next.work += replaced.work;
     }
 
     /// If the save at position `at` removes a pin, leaves that to the save that removes its own pin. Returns false
@@ -284,10 +329,12 @@ mod tests {
     use replication::{Blob, Blobs};
 
     use super::*;
+    use crate::jobs::Retention;
 
     /// Returns the backlog after a save with each of `options`, one per second, while the first is on its way.
     fn after(retention: Retention, options: impl IntoIterator<Item = PutOptions>, start: Instant) -> Backlog {
-        let catalog = Catalog { retention, ..Catalog::empty("a".parse().unwrap()) };
+        let mut catalog = Catalog::empty("a".parse().unwrap());
+        catalog.retention = retention;
         let mut backlog = Backlog::default();
         for (options, round) in options.into_iter().zip(1_u64..) {
             let blob = Blobs::default().insert(&Blob::new(round.to_string().into())).unwrap();
@@ -312,8 +359,11 @@ mod tests {
         let plain = PutOptions::default();
         let scored = [0.9, 0.5, 0.2, 0.4, 0.3].map(|metric| PutOptions { metric: Some(metric), ..plain });
         let default = Retention::default();
+        let diverged =
+            [0.9, 0.5, 0.2, f64::NAN, f64::NAN].map(|metric| PutOptions::with_metric(Some(metric)));
 
         assert_eq!(rounds(default, scored), [1, 5]);
+        assert_eq!(rounds(default, diverged), [1, 3, 5]);
         assert_eq!(rounds(Retention { best: 1, ..default }, scored), [1, 3, 5]);
         assert_eq!(rounds(Retention { every_round: true, ..default }, scored), [1, 2, 3, 4, 5]);
         assert_eq!(rounds(default, [plain, PutOptions { pin: true, ..plain }, plain, plain]), [1, 2, 4]);
@@ -350,12 +400,10 @@ mod tests {
         let mut backlog = after(Retention::default(), [PutOptions::default(); 5], start);
         let catalog = backlog.saves[0].upload.added_to(backlog.catalog.as_ref().unwrap()).unwrap();
         backlog.on_stored(&catalog);
-        assert_eq!(
-            backlog.lag(start + Duration::from_secs(10)),
-            Some(Lag { saved_round: 5, age_s: 8, bytes: 1 })
-        );
+        let lag = Lag { saved_round: 5, age_s: 8, bytes: 1, saves: 4, work_s: 4 };
+        assert_eq!(backlog.lag(start + Duration::from_secs(10)), Some(lag));
 
         let restarted = Backlog::recovered(backlog.uploads().cloned().collect(), start, 60);
-        assert_eq!(restarted.lag(start), Some(Lag { saved_round: 5, age_s: 58, bytes: 1 }));
+        assert_eq!(restarted.lag(start).map(|lag| lag.age_s), Some(58));
     }
 }

@@ -14,21 +14,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use replication::{CheckpointId, Digest, Epoch, Holders, Metadata, NodeId, PinnedBlob, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::JobName;
 use super::identity::Lineage;
 use super::register::Versioned;
+use super::retention::{GoodRounds, MAX_RETAINED, Probation, Retention};
 use crate::Error;
 
 /// The metadata key of the catalog without its checkpoints, as JSON.
 const CATALOG_KEY: &str = "catalog";
 /// The metadata key of the catalog's checkpoints: a list of [`Listed`], encoded with postcard and Base64.
 const CHECKPOINTS_KEY: &str = "checkpoints";
-
-/// Maximum number of checkpoints that a job retains in each of three groups: newest, best and pinned. The
-/// list of all retained checkpoints must fit into the metadata of one record.
-pub const MAX_RETAINED: usize = 50;
 
 /// The folder, inside a checkpoint, with the files of earlier rounds that the Flower runtime keeps for a replay.
 pub const REPLAY_FOLDER: &str = ".replay/";
@@ -40,39 +36,6 @@ const MAX_EXTRA_BASES: usize = 4;
 
 /// The highest allowed round. It is 2^53, because some JSON parsers round larger integers.
 pub const MAX_ROUND: u64 = 1 << 53;
-
-/// Whether a lower or a higher metric is better.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, clap::ValueEnum)]
-#[serde(rename_all = "snake_case")]
-pub enum Mode {
-    /// Lower is better, as for a loss.
-    #[default]
-    Min,
-    /// Higher is better, as for an accuracy.
-    Max,
-}
-
-/// A job's retention policy, which selects the checkpoints to keep. Pinned checkpoints are always kept in
-/// addition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct Retention {
-    /// How many of the newest checkpoints to keep, from 1 to 50.
-    pub last: usize,
-    /// How many of the checkpoints with the best metric to keep, from 0 to 50.
-    pub best: usize,
-    /// Whether a lower or a higher metric is better.
-    pub mode: Mode,
-    /// Whether every save of a training program is replicated. Otherwise a newer save replaces one that still waits.
-    #[serde(skip_serializing_if = "is_default")]
-    pub every_round: bool,
-}
-
-impl Default for Retention {
-    fn default() -> Self {
-        Self { last: 2, best: 0, mode: Mode::Min, every_round: false }
-    }
-}
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -126,6 +89,9 @@ pub struct PutOptions {
     pub round: Option<u64>,
     /// A score, such as the loss, by which the retention policy ranks the checkpoint.
     pub metric: Option<f64>,
+    /// Whether the writer's metric is NaN or infinite, which `metric` cannot be.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_diverged: bool,
     /// Whether to pin the checkpoint.
     #[serde(skip_serializing_if = "is_default")]
     pub pin: bool,
@@ -135,6 +101,15 @@ pub struct PutOptions {
     /// The digest of the newest checkpoint. The data then takes its place, and keeps its round, metric and pin.
     #[serde(skip_serializing_if = "is_default")]
     pub amend: Option<Digest>,
+}
+
+impl PutOptions {
+    /// Returns the options of a put with the given `metric`, which may be NaN or infinite.
+    #[must_use]
+    pub fn with_metric(metric: Option<f64>) -> Self {
+        let finite = metric.filter(|metric| metric.is_finite());
+        Self { metric: finite, has_diverged: metric.is_some() && finite.is_none(), ..Self::default() }
+    }
 }
 
 /// A request that changes a job's catalog. All changes are idempotent.
@@ -198,6 +173,14 @@ pub struct Catalog {
     /// The rounds of the retained checkpoints that have the [`BASE_FILE`], newest first.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bases: Vec<u64>,
+    /// Whether the last metric was NaN or infinite.
+    #[serde(default, skip_serializing_if = "is_default")]
+    has_diverged: bool,
+    /// How many failures of training programs `probation` takes into account.
+    #[serde(default, skip_serializing_if = "is_default")]
+    failures: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    probation: Option<Probation>,
     /// The retained checkpoints, newest first.
     pub checkpoints: Vec<Stored>,
 }
@@ -268,6 +251,9 @@ impl Catalog {
             put_unix_s: 0,
             lineage: None,
             bases: Vec::new(),
+            has_diverged: false,
+            failures: 0,
+            probation: None,
             checkpoints: Vec::new(),
         }
     }
@@ -303,10 +289,47 @@ impl Catalog {
         self.bases.iter().copied().find(|base| *base <= round)
     }
 
+    /// Returns the rounds to which a job in trouble can be rolled back.
+    #[must_use]
+    pub fn good_rounds(&self) -> GoodRounds {
+        let before_failures = self.probation.map(|probation| probation.good_round);
+        GoodRounds {
+            before_failures: before_failures.filter(|round| Some(*round) < self.newest_round()),
+            last_finite: self.last_finite_round().filter(|_| self.has_diverged),
+        }
+    }
+
+    fn last_finite_round(&self) -> Option<u64> {
+        self.checkpoints.iter().find(|stored| stored.metric.is_some()).map(|stored| stored.round)
+    }
+
+    /// Takes into account that the job's training programs have failed `failures` times. A failure needs no write of
+    /// its own, because only the next change can drop a checkpoint.
+    pub(super) fn after_failures(mut self, failures: u64) -> Self {
+        if std::mem::replace(&mut self.failures, failures) != failures {
+            self.probation = Probation::after_failure(self.probation, &self.checkpoints);
+        }
+        self
+    }
+
+    /// Returns the next version for a job that has finished, if that ends its probation.
+    pub(super) fn after_finish(mut self) -> Option<Self> {
+        self.probation.take_if(|probation| probation.has_enough_rounds())?;
+        self.version += 1;
+        self.discard_unretained();
+        Some(self)
+    }
+
     /// Returns the id under which the leader of `epoch` writes this version of the catalog to the store.
     #[must_use]
     pub fn id(&self, epoch: Epoch) -> CheckpointId {
         CheckpointId { slot: self.job.slot(), ..CheckpointId::of_round(self.version, epoch) }
+    }
+
+    /// Lists the retained rounds, for a message.
+    pub(super) fn rounds(&self) -> String {
+        let rounds: Vec<String> = self.checkpoints.iter().map(|stored| stored.round.to_string()).collect();
+        rounds.join(", ")
     }
 
     fn position(&self, round: u64) -> Result<usize, Error> {
@@ -319,13 +342,10 @@ impl Catalog {
     /// Returns the error for a request for `round` when the job has no such checkpoint. `None` stands for a
     /// request for the newest checkpoint.
     pub(crate) fn lacks(&self, round: Option<u64>) -> Error {
-        let rounds: Vec<String> = self.checkpoints.iter().map(|stored| stored.round.to_string()).collect();
-        Error::NoCheckpoint(match round.filter(|_| !rounds.is_empty()) {
-            Some(round) => format!(
-                "job {} has no checkpoint of round {round}; it retains {}",
-                self.job,
-                rounds.join(", ")
-            ),
+        Error::NoCheckpoint(match round.filter(|_| self.newest().is_some()) {
+            Some(round) => {
+                format!("job {} has no checkpoint of round {round}; it retains {}", self.job, self.rounds())
+            }
             None => format!("job {} has no checkpoint yet", self.job),
         })
     }
@@ -338,7 +358,7 @@ impl Catalog {
                 next.amend(digest, content, epoch)?;
             }
             Change::Put { options, content, unix_s, is_base, nonce } => {
-                let PutOptions { round, metric, pin, unpin, .. } = options;
+                let PutOptions { round, metric, has_diverged, pin, unpin, .. } = options;
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -359,6 +379,8 @@ impl Catalog {
                         next.bases.insert(0, round);
                     }
                     next.put_unix_s = unix_s;
+                    next.has_diverged = has_diverged || (self.has_diverged && metric.is_none());
+                    next.probation = self.probation.and_then(|probation| probation.after_round(unix_s));
                     // The version tells apart the jobs that one daemon starts under the same name.
                     next.lineage.get_or_insert(Lineage(nonce.wrapping_add(self.version)));
                 }
@@ -371,11 +393,7 @@ impl Catalog {
             Change::Pin { round, pinned } => _ = next.set_pinned(round, pinned)?,
             Change::Retain(retention) => next.set_retention(retention)?,
             Change::Rollback { round } => next.roll_back(round)?,
-            Change::Delete => {
-                next.checkpoints.clear();
-                next.lineage = None;
-                next.retention = Retention::default();
-            }
+            Change::Delete => next = Self { version: next.version, ..Self::empty(next.job) },
         }
 
         next.discard_unretained();
@@ -432,6 +450,11 @@ impl Catalog {
     }
 
     fn roll_back(&mut self, round: u64) -> Result<(), Error> {
+        if self.last_finite_round() >= Some(round) {
+            self.has_diverged = false;
+        }
+        self.probation.take_if(|probation| probation.good_round > round);
+
         let mut dropped = self.checkpoints.drain(..self.position(round)?);
         if let Some(Stored { round, .. }) = dropped.find(|stored| stored.pinned) {
             return Err(Error::Refused(format!(
@@ -442,18 +465,12 @@ impl Catalog {
     }
 
     fn discard_unretained(&mut self) {
-        let Retention { last, best, mode, .. } = self.retention;
-        let sign = if mode == Mode::Min { 1.0 } else { -1.0 };
-        let ranked = self.checkpoints.iter().filter_map(|stored| Some((sign * stored.metric?, stored.round)));
-        let mut ranked: Vec<(f64, u64)> = ranked.collect();
-        // The sort is stable, so of two checkpoints with equal metrics the newer is kept.
-        ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
-        ranked.truncate(best);
-        let is_selected = |(age, stored): &(usize, &Stored)| {
-            *age < last || stored.pinned || ranked.iter().any(|(_, round)| *round == stored.round)
-        };
-        let selected = self.checkpoints.iter().enumerate().filter(is_selected);
-        let mut kept: Vec<u64> = selected.map(|(_, stored)| stored.round).collect();
+        let mut kept: Vec<u64> = self.retention.select(&self.checkpoints).collect();
+        kept.extend(self.probation.map(|probation| probation.good_round));
+        // The next metric may be NaN, and come many rounds later.
+        kept.extend(self.last_finite_round());
+        kept.sort_unstable_by(|a, b| b.cmp(a));
+
         let mut bases: Vec<u64> = kept.iter().filter_map(|round| self.base_of(*round)).collect();
         bases.dedup();
         bases.retain(|base| !kept.contains(base));
@@ -475,6 +492,7 @@ fn check_put(round: u64, metric: Option<f64>) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::jobs::Mode;
 
     fn put(round: u64, metric: f64) -> Change {
         let content = Content { digest: Digest::of(&round.to_le_bytes()), bytes: u64::MAX, is_folder: true };
@@ -524,6 +542,68 @@ mod tests {
         };
         assert_eq!((run(Mode::Min), run(Mode::Max)), (vec![5, 2, 1], vec![5, 3, 1]));
         assert_eq!(rounds([put(1, 0.0), put(2, 0.0), put(3, 0.0), put(3, 0.0)]), [3, 2]);
+    }
+
+    /// Stores the next round at `unix_s`.
+    fn store(catalog: &Catalog, metric: Option<f64>, unix_s: u64) -> Catalog {
+        let content =
+            Content { digest: Digest::of(&catalog.version.to_le_bytes()), bytes: 1, is_folder: false };
+        let options = PutOptions::with_metric(metric);
+        catalog
+            .apply(Change::Put { options, content, unix_s, is_base: false, nonce: 0 }, Epoch::default())
+            .unwrap()
+    }
+
+    fn with_rounds(count: u64) -> Catalog {
+        (0..count).fold(after([]).unwrap(), |catalog, _| store(&catalog, None, 0))
+    }
+
+    fn retained(catalog: &Catalog) -> Vec<u64> {
+        catalog.checkpoints.iter().map(|stored| stored.round).collect()
+    }
+
+    #[test]
+    fn the_last_finite_metric_is_kept_however_rarely_a_job_has_one() {
+        let metrics = [Some(0.5), Some(0.4), None, None, None, Some(f64::NAN), None, Some(f64::INFINITY)];
+        let diverged = metrics.into_iter().fold(with_rounds(0), |catalog, metric| store(&catalog, metric, 0));
+        assert_eq!(retained(&diverged), [8, 7, 2]);
+        assert_eq!(diverged.good_rounds().last_finite, Some(2));
+
+        let recovered = store(&diverged, Some(0.3), 0);
+        assert_eq!(retained(&recovered), [9, 8]);
+        assert_eq!(recovered.good_rounds(), GoodRounds::default());
+
+        let rolled_back = diverged.apply(Change::Rollback { round: 2 }, Epoch::default()).unwrap();
+        assert_eq!(store(&rolled_back, None, 0).good_rounds(), GoodRounds::default());
+    }
+
+    #[test]
+    fn a_crash_loop_keeps_the_round_from_before_it_however_slow_or_busy_it_is() {
+        const DAY_S: u64 = 86_400;
+        for (rounds_per_start, round_s) in [(1, DAY_S), (2, DAY_S), (100, 1)] {
+            let mut catalog = with_rounds(4);
+            let mut unix_s = 0;
+            for failures in 1..10 {
+                for _ in 0..rounds_per_start {
+                    unix_s += round_s;
+                    catalog = store(&catalog.after_failures(failures), None, unix_s);
+                }
+            }
+            assert_eq!(retained(&catalog)[2..], [3]);
+            assert_eq!(catalog.good_rounds().before_failures, Some(3));
+        }
+    }
+
+    #[test]
+    fn a_job_that_runs_well_again_gives_up_its_good_round() {
+        let failed = with_rounds(4).after_failures(1);
+        let after_two = store(&store(&failed, None, 0), None, 1800);
+        assert_eq!(after_two.clone().after_finish(), None);
+        assert_eq!(retained(&store(&after_two, None, 3600)), [7, 6]);
+
+        let early = store(&after_two, None, 3599);
+        assert_eq!(retained(&early), [7, 6, 3]);
+        assert_eq!(retained(&early.after_finish().unwrap()), [7, 6]);
     }
 
     #[test]

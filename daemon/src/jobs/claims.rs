@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::JobName;
 use super::backlog::{Backlog, Upload};
 use super::catalog::Catalog;
+use super::expiry::delays_takeover;
 use super::lease::{Claim, Claims, LeaseState, RELEASED, Release};
 use super::machines::Lister;
 use crate::error::error_line;
@@ -35,8 +36,8 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Terms {
     /// The lease ends if its holder makes no progress (see [`Activity`]) for this long.
     pub progress_timeout: Option<Duration>,
-    /// A standby gets the lease if the holder's host is silent for this long. It cannot be shorter than the
-    /// cluster's default.
+    /// A standby gets the lease if the holder's host is silent for this long, whatever its [`Lag`](super::Lag). It
+    /// cannot be shorter than the cluster's default.
     pub lease_timeout: Option<Duration>,
     /// Whether to refuse checkpoints that are not folders, or that have no data.
     pub folders_only: bool,
@@ -417,6 +418,15 @@ impl LocalClaims {
         }
     }
 
+    /// Returns a report of only the leases whose saves have waited long enough to delay a takeover.
+    pub(super) fn report_lagging(&self) -> Claims {
+        let State { counter, entries, .. } = &mut *lock(&self.state);
+        *counter += 1;
+        let claims = entries.iter().map(|(id, entry)| Claim { error: None, ..entry.claim(*id) });
+        let claims = claims.filter(|claim| claim.token.is_some() && claim.lag.is_some_and(delays_takeover));
+        Claims { process: self.process, sequence: *counter, claims: claims.collect(), ..Claims::default() }
+    }
+
     /// Updates the state of each claim, by id, from the leader's answer to a report.
     pub(super) fn update(&self, answers: BTreeMap<u64, LeaseState>) {
         let State { entries, is_draining, .. } = &mut *lock(&self.state);
@@ -443,6 +453,9 @@ impl LocalClaims {
                 state => state,
             };
 
+            if entry.token().is_none() {
+                entry.held.backlog.begin_work(Instant::now());
+            }
             if *entry.state.borrow() != state {
                 entry.progressed = Instant::now();
                 entry.state.send_replace(state);

@@ -1,12 +1,15 @@
 //! Decides when the lease of a silent host may pass to a standby. This module does no I/O.
 //!
-//! A wrong decision restarts a healthy trainer, but loses no checkpoint, because the token fences that trainer.
+//! A wrong decision restarts a healthy trainer. It loses no stored checkpoint, because the token fences that trainer,
+//! but it does lose the saves that are only on that host. So the leader waits for them as long as it would take to
+//! redo them, which at most doubles the cost of the better choice (the ski rental problem).
 
 use std::time::Duration;
 
 use replication::NodeId;
 use tokio::time::Instant;
 
+use super::Lag;
 use super::lease::Holder;
 
 /// How long the first leader after a stop of all hosts waits for a holder's host. Hosts do not boot equally fast, and
@@ -14,6 +17,20 @@ use super::lease::Holder;
 const COLD_START_GRACE: Duration = Duration::from_secs(15);
 /// The time that a live host needs to report, in round trips between it and the leader.
 const REPORT_ROUND_TRIPS: u32 = 6;
+
+/// What redoing any work costs besides that work: a standby restores the checkpoint and starts its program.
+const RESTART_TIME: Duration = Duration::from_secs(10);
+/// The longest wait for the unreplicated saves of a silent host. It lets most machines reboot.
+const MAX_LAG_GRACE: Duration = Duration::from_secs(300);
+
+/// Every save is unreplicated for a moment, which is no reason to slow down a failover.
+pub(super) fn delays_takeover(lag: Lag) -> bool {
+    lag.age_s > 0
+}
+
+fn lag_grace(lag: Lag) -> Duration {
+    Duration::from_secs(lag.work_s).saturating_add(RESTART_TIME).min(MAX_LAG_GRACE)
+}
 
 /// The previous leader.
 #[derive(Debug, Clone, Copy)]
@@ -30,6 +47,8 @@ pub(super) struct HostContact {
     pub(super) reported: Option<Instant>,
     pub(super) round_trip: Duration,
     pub(super) is_connected: bool,
+    /// The holder's lag when its host last reported one.
+    pub(super) lag: Option<Lag>,
 }
 
 /// The lease timeouts of one leader.
@@ -49,6 +68,9 @@ impl Expiry {
             None if contact.reported.is_some() => limit,
             None => self.first_report_timeout(holder.node, contact, limit),
         };
+        if let Some(lag) = contact.lag.filter(|lag| holder.timeout_ms.is_none() && delays_takeover(*lag)) {
+            allowed = allowed.max(lag_grace(lag));
+        }
         if contact.reported.is_none() && self.predecessor.is_none() {
             allowed = allowed.max(COLD_START_GRACE);
         }

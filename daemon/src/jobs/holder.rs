@@ -89,6 +89,7 @@ impl Jobs {
         // The checkpoint is stored even if the lease has ended since.
         let _ = self.claims.with(job, token, |held| {
             held.backlog.on_put(&catalog);
+            held.backlog.begin_work(Instant::now());
             held.saved();
         });
         Ok(catalog)

@@ -16,9 +16,10 @@ use replication::{Digest, EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::events::{Event, Events};
 use super::history::AttendanceSummary;
 use super::register::Versioned;
-use super::{JobName, Lag, Machine, OutputLocation};
+use super::{GoodRounds, JobName, Lag, Machine, OutputLocation};
 use crate::error::error_line;
 
 /// The reason given when a lease ends because its holder has released it.
@@ -125,6 +126,15 @@ pub struct JobStatus {
     pub checkpoint_age_s: Option<u64>,
     /// Set while the training program's host has saves that are not replicated yet.
     pub lag: Option<Lag>,
+    /// Set while that host is silent, and the leader waits for those saves: the time until a standby may take over.
+    #[serde(default)]
+    pub takeover_in_s: Option<u64>,
+    /// The rounds to roll back to, if the job is in trouble.
+    #[serde(default)]
+    pub good_rounds: GoodRounds,
+    /// The newest events, oldest first. The job's log has the earlier ones too.
+    #[serde(default)]
+    pub events: Vec<Event>,
     /// How many training programs have started after the first.
     pub restarts: u64,
     /// The most recent failure of a training program or of a save.
@@ -256,6 +266,9 @@ pub(super) struct Lease {
     /// The token with which an operator last let the job run: by submitting, resuming, rolling back or deleting it.
     pub(super) attempt: u64,
     last_error: Option<String>,
+    /// How many of the trainers have failed. The loss of a host does not count.
+    pub(super) failures: u64,
+    pub(super) events: Events,
 }
 
 impl Versioned for Lease {
@@ -292,6 +305,14 @@ impl Lease {
     fn reopened(&self) -> Self {
         let next = self.next(Status::Free);
         Self { attempt: next.token, ..next }
+    }
+
+    /// Adds `events` to a new record, unless its job does not exist.
+    pub(super) fn with_events(mut self, events: impl IntoIterator<Item = Event>) -> Self {
+        for event in events.into_iter().filter(|_| self.job.is_some()) {
+            self.events.push(self.token + self.amendments, event);
+        }
+        self
     }
 
     pub(super) fn holder(&self) -> Option<Holder> {
@@ -363,7 +384,8 @@ impl Lease {
             Release::Abandoned(error) => (Status::Abandoned, Some(error_line(error))),
         };
         let is_stopped = self.is_stopped || status == Status::Abandoned;
-        Self { is_stopped, last_error: self.last_error(true, error), ..self.next(status) }
+        let failures = self.failures + u64::from(matches!(status, Status::Failed | Status::Abandoned));
+        Self { is_stopped, failures, last_error: self.last_error(true, error), ..self.next(status) }
     }
 
     /// Returns the record that carries out `control`, or `None` if nothing changes.
@@ -448,6 +470,9 @@ impl Lease {
             attendance: None,
             checkpoint_age_s: None,
             lag: None,
+            takeover_in_s: None,
+            good_rounds: GoodRounds::default(),
+            events: self.events.iter().cloned().collect(),
             restarts: self.starts.saturating_sub(1),
             last_error: self.last_error(is_alive, reported),
         }

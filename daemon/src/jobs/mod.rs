@@ -15,11 +15,13 @@
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's saves and puts           backlog    its saves that are not replicated yet
 //!   deferred  keeps those saves on disk                 drain      when a stopping daemon may exit
-//!   expiry    when the lease of a silent host passes on
+//!   expiry    when the lease of a silent host passes on  reports    what hosts have said about their claims
+//!   lagging   tells all hosts of unreplicated saves     events     who ran a job, and why that ended
+//!   retention which checkpoints a job keeps             reads      finding and reading them
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
-//!   replay    frees the kept rounds of a finished Flower job
+//!   replay    frees what a finished job no longer needs
 //! ```
 
 mod backlog;
@@ -28,11 +30,13 @@ mod claims;
 mod copies;
 mod deferred;
 mod drain;
+mod events;
 mod expiry;
 mod fitness;
 mod history;
 mod holder;
 mod identity;
+mod lagging;
 mod leader;
 mod lease;
 mod machines;
@@ -41,8 +45,11 @@ mod name;
 mod outage;
 mod queue;
 mod readiness;
+mod reads;
 mod register;
 mod replay;
+mod reports;
+mod retention;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,10 +74,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::backlog::Upload;
 pub use self::backlog::{Lag, Saved};
-pub use self::catalog::{
-    BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, PutOptions, REPLAY_FOLDER, Retention,
-    Stored,
-};
+pub use self::catalog::{BASE_FILE, Catalog, Change, Content, MAX_ROUND, PutOptions, REPLAY_FOLDER, Stored};
 use self::claims::LocalClaims;
 pub(crate) use self::claims::NO_PROGRESS;
 pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
@@ -78,6 +82,7 @@ use self::copies::Census;
 pub use self::copies::Copies;
 pub(crate) use self::deferred::surviving_catalogs;
 pub use self::drain::{Dependent, FLUSH_PATIENCE};
+pub use self::events::Event;
 use self::expiry::{Expiry, Predecessor};
 use self::fitness::Fitness;
 pub(crate) use self::fitness::is_slow_disk;
@@ -97,6 +102,9 @@ pub(crate) use self::queue::hopeless;
 pub use self::queue::{Run, RunFailure, Standing};
 pub use self::readiness::Readiness;
 use self::register::Versioned as _;
+use self::reports::Reports;
+pub(crate) use self::retention::RetentionChange;
+pub use self::retention::{GoodRounds, MAX_RETAINED, Mode, Retention};
 pub use self::runs::MAX_APP_BYTES;
 use crate::rpc::{self, Reply, reply};
 use crate::{Error, lock};
@@ -155,7 +163,7 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition`, `DrainState`, `FreeBytes`, `Holds`, `Machines`,
+/// A request to the leader, except for `Condition`, `DrainState`, `FreeBytes`, `Holds`, `Lagging`, `Machines`,
 /// `NewestEpoch` and `Standing`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
@@ -186,6 +194,8 @@ enum Request {
         identity: Identity,
     },
     Claims(Claims),
+    /// Tells any host of the sender's leases that have unreplicated saves.
+    Lagging(Claims),
     /// Asks any host whether it has an intact copy of each of these blobs.
     Holds(Vec<Digest>),
     /// Asks any host for the newest epoch of which it has a record.
@@ -229,6 +239,12 @@ enum Request {
         job: JobName,
         token: u64,
         batch: history::Batch,
+    },
+    /// Adds the last lines of the failed command that had the lease `token` to a job's history.
+    AppendOutput {
+        job: JobName,
+        token: u64,
+        output: String,
     },
     /// Asks for the index of a job's history.
     History {
@@ -306,6 +322,8 @@ pub struct Jobs {
     clock: Clock,
     observer: Observer,
     outage: Arc<Mutex<Outage>>,
+    /// What the other hosts have said about their unreplicated saves, in case this one becomes the leader.
+    lagging: Arc<Mutex<Reports>>,
     claims: Arc<LocalClaims>,
     /// The jobs that may have a deferred checkpoint on this host's disk.
     tagged: Mutex<BTreeSet<JobName>>,
@@ -342,6 +360,7 @@ impl Jobs {
             clock,
             observer,
             outage: Arc::default(),
+            lagging: Arc::default(),
             claims: Arc::new(LocalClaims::new(nonce)),
             tagged: Mutex::default(),
             leader: Mutex::default(),
@@ -432,6 +451,7 @@ impl Jobs {
                 epoch,
                 Expiry { lease_timeout: self.lease_timeout, elected: Instant::now(), predecessor },
                 self.outage.clone(),
+                self.lagging.clone(),
                 self.clock.clone(),
                 self.observer.clone(),
             ))
@@ -461,7 +481,7 @@ impl Jobs {
                 let least = guarantees.replicas.unwrap_or(guarantees.quorum);
                 reply(copies::count(&self.node, &*leader()?, least as usize).await?)
             }
-            Request::List => reply(leader()?.list().await?),
+            Request::List => reply(leader()?.current_list().await?),
             Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
             Request::Change { job, token, change } => {
                 match leader()?.change(from, &job, token, change).await {
@@ -476,6 +496,7 @@ impl Jobs {
                 reply(Box::pin(leader()?.restore_identity(&job, identity)).await?)
             }
             Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
+            Request::Lagging(claims) => reply(lock(&self.lagging).record(from, claims, Instant::now())),
             Request::Release { job, token, release } => {
                 leader()?.release(from, &job, token, release).await?;
                 self.released.notify_one();
@@ -484,7 +505,10 @@ impl Jobs {
             Request::Control { job, control } => reply(leader()?.control(&job, control).await?),
             Request::Statuses => reply(self.statuses_as(&*leader()?).await?),
             Request::Append { job, token, batch } => {
-                reply(leader()?.append(from, &job, token, batch, self.unix_s()).await?)
+                reply(Box::pin(leader()?.append(from, &job, token, batch)).await?)
+            }
+            Request::AppendOutput { job, token, output } => {
+                reply(Box::pin(leader()?.append_output(from, &job, token, &output)).await?)
             }
             Request::Submit { job, id, app, replaces } => {
                 reply(Box::pin(leader()?.submit(from, &job, id, app, replaces)).await?)
@@ -510,7 +534,7 @@ impl Jobs {
             }
             status
         };
-        Ok(join_all(leader.statuses(self.unix_s()).await?.into_iter().map(complete)).await)
+        Ok(join_all(leader.statuses().await?.into_iter().map(complete)).await)
     }
 
     async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
@@ -617,6 +641,7 @@ impl Jobs {
             biased;
             never = Box::pin(self.monitor()) => never,
             never = self.report_claims() => never,
+            never = Box::pin(self.announce_lags()) => never,
             never = Box::pin(self.store_deferred()) => never,
             never = Box::pin(self.keep_persisting_deferred()) => never,
         }
@@ -688,7 +713,7 @@ impl Jobs {
         blob: &PinnedBlob,
         metric: Option<f64>,
     ) -> Result<Stored, Error> {
-        self.commit_with(job, fence, blob.clone(), PutOptions { round, metric, ..PutOptions::default() })
+        self.commit_with(job, fence, blob.clone(), PutOptions { round, ..PutOptions::with_metric(metric) })
             .await
     }
 
@@ -740,135 +765,6 @@ impl Jobs {
             Box::pin(self.await_round(job, round)).await?;
         }
         self.request_change(job, None, change).await.inspect(|catalog| self.claims.learn(catalog, None))
-    }
-
-    /// Returns the retained checkpoints of `job`. With a lease `token`, the result is always current. Without
-    /// a token, falls back to this node's possibly stale replica if the leader does not answer.
-    ///
-    /// # Errors
-    /// [`Error::LeaseLost`] or [`Error::Unavailable`]. The latter is also returned if the leader does not
-    /// answer and the local replica has no checkpoint of the job.
-    pub async fn catalog(&self, job: &JobName, token: Option<u64>) -> Result<Catalog, Error> {
-        let request = Request::Catalog { job: job.clone(), token };
-        if let Some(lease) = token {
-            Box::pin(self.settle(job, lease)).await?;
-            return self.call(request).await.inspect(|catalog| self.claims.learn(catalog, token));
-        }
-        match self.try_call(request).await {
-            Some(catalog) => catalog,
-            None => self.local_catalog(job).await,
-        }
-    }
-
-    /// Returns the retained checkpoints of `job` from this node's replica, which may be stale.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] if the replica has no checkpoint of the job. Returning an empty catalog instead
-    /// would make the job restart from scratch.
-    pub async fn local_catalog(&self, job: &JobName) -> Result<Catalog, Error> {
-        if let Ok(leader) = self.as_leader() {
-            let catalog = leader.catalog(self.node.id(), job, None).await?;
-            if catalog.newest().is_some() {
-                return Ok(catalog);
-            }
-        } else {
-            // A node that is no replica asks the leader.
-            let records = self.store().list().await.unwrap_or_else(|_| self.store().known());
-            let own = Catalog::all(records.iter().filter(|record| record.id.slot == job.slot()));
-            if let Some(catalog) = own.into_iter().next() {
-                return Ok(catalog);
-            }
-        }
-        Err(Error::Unavailable("this node has no checkpoint of the job and cannot reach a leader".into()))
-    }
-
-    /// Returns the description and data of the checkpoint of `round`, or of the newest checkpoint if `round`
-    /// is `None`. Without a lease `token`, the result may be stale; see [`catalog`](Self::catalog).
-    ///
-    /// # Errors
-    /// As [`catalog`](Self::catalog), [`Error::NoCheckpoint`] and [`Error::Lost`].
-    pub async fn open(
-        &self,
-        job: &JobName,
-        round: Option<u64>,
-        token: Option<u64>,
-    ) -> Result<(Stored, PinnedBlob), Error> {
-        let may_resume = round.is_none() && token.is_none() && self.store().guarantees().may_diverge();
-        let mut catalog = match self.as_leader() {
-            Ok(leader) if may_resume => Box::pin(leader.confirmed_catalog(job)).await?,
-            _ => self.catalog(job, token).await?,
-        };
-
-        let (found, blob) = loop {
-            let Some(stored) = catalog.find(round) else { break (None, None) };
-            match read(&self.node, &catalog, stored).await {
-                // The checkpoint is not lost if the job has dropped it since its catalog was read.
-                Err(lost @ Error::Lost(_)) => {
-                    let newer = self.catalog(job, token).await?;
-                    let is_dropped = newer.find(round).is_none_or(|now| now.content != stored.content);
-                    let may_go_back = round.is_none() && self.store().guarantees().replicas.is_some();
-                    catalog = match token {
-                        _ if is_dropped => newer,
-                        Some(token) if may_go_back => {
-                            Box::pin(self.drop_lost_rounds(&newer, token, lost)).await?
-                        }
-                        _ => return Err(lost),
-                    };
-                }
-                blob => break (Some(stored), Some(blob?)),
-            }
-        };
-
-        if round.is_none() && self.own_epoch().is_ok() {
-            let from = found.map(|stored| (catalog.id(stored.epoch), stored.content.digest));
-            (self.observer)(Use::Resumed { job: job.clone(), from });
-        }
-        found.cloned().zip(blob).ok_or_else(|| catalog.lacks(round))
-    }
-
-    /// Rolls a job back to its newest intact round, for the holder of the lease `token`. Fails with `lost` if there is
-    /// no such round.
-    async fn drop_lost_rounds(&self, catalog: &Catalog, token: u64, lost: Error) -> Result<Catalog, Error> {
-        let job = &catalog.job;
-        for stored in &catalog.checkpoints {
-            let _pinned = match read(&self.node, catalog, stored).await {
-                Err(Error::Lost(_)) => continue,
-                blob => blob?,
-            };
-            let round = stored.round;
-            tracing::warn!(
-                "job {job} resumes from round {round}, because no host has a copy of the later ones"
-            );
-            let rolled_back = self.request_change(job, Some(token), Change::Rollback { round }).await;
-            return rolled_back.inspect(|catalog| self.claims.learn(catalog, Some(token)));
-        }
-        Err(lost)
-    }
-
-    /// Returns the catalog of every job that has a checkpoint, sorted by job name. If the leader does not
-    /// answer, the result comes from this node's replica and may be stale.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`].
-    pub async fn list(&self) -> Result<Vec<Catalog>, Error> {
-        match self.try_call(Request::List).await {
-            Some(all) => all,
-            None => Some(Catalog::all(&self.store().list().await?)).filter(|all| !all.is_empty()).ok_or_else(
-                || Error::Unavailable("this node has no checkpoints and cannot reach a leader".into()),
-            ),
-        }
-    }
-
-    /// Returns the retained checkpoints of `job` as [`catalog`](Self::catalog) does. Asks all hosts for their
-    /// copies, and lists them in [`Stored::replicas`].
-    ///
-    /// # Errors
-    /// As [`catalog`](Self::catalog).
-    pub async fn catalog_with_replicas(&self, job: &JobName, token: Option<u64>) -> Result<Catalog, Error> {
-        let mut catalog = self.catalog(job, token).await?;
-        let census = Census::take(&self.node, std::slice::from_ref(&catalog)).await;
-        catalog.checkpoints.iter_mut().for_each(|stored| stored.replicas = census.hosts_of(stored));
-        Ok(catalog)
     }
 
     /// Has the leader ask all hosts for their copies of the retained checkpoints of all jobs. Of the

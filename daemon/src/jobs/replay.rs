@@ -1,6 +1,7 @@
-//! Frees the earlier rounds that a Flower job has kept for a replay, once the job has finished.
+//! Frees what a finished job no longer needs: its good round, and the earlier rounds that a Flower job has kept for a
+//! replay.
 //!
-//! Until then, a failover needs them. So the leader removes them afterwards, by rewriting each retained checkpoint
+//! Until then, a failover needs the latter. So the leader removes them afterwards, by rewriting each retained checkpoint
 //! without its [`REPLAY_FOLDER`]. The next leader continues if that is interrupted.
 
 use std::convert::Infallible;
@@ -29,15 +30,18 @@ struct RunFile {
 }
 
 impl Jobs {
-    /// Runs forever. While this host leads, frees the kept rounds of finished Flower jobs.
-    pub(crate) async fn free_finished_replays(&self) -> Infallible {
+    /// Runs forever. While this host leads, frees what finished jobs no longer need.
+    pub(crate) async fn free_finished_jobs(&self) -> Infallible {
         loop {
             let _ = timeout(SWEEP_INTERVAL, self.released.notified()).await;
             let Ok(leader) = self.as_leader() else { continue };
 
             let catalogs = Catalog::all(&self.store().known());
-            for Catalog { job, .. } in catalogs.iter().filter(|catalog| !catalog.bases.is_empty()) {
-                if let Err(error) = Box::pin(leader.free_replay(job)).await {
+            let keeps_more = |catalog: &&Catalog| {
+                !catalog.bases.is_empty() || catalog.good_rounds().before_failures.is_some()
+            };
+            for Catalog { job, .. } in catalogs.iter().filter(keeps_more) {
+                if let Err(error) = Box::pin(leader.free_finished(job)).await {
                     tracing::debug!(%job, %error, "cannot free the kept rounds yet");
                 }
             }

@@ -2,6 +2,7 @@
 //! page and the daemon's log all show these tables and lines. This module does no I/O.
 
 mod attendance;
+mod events;
 mod log;
 mod text;
 
@@ -12,6 +13,7 @@ use comfy_table::{ContentArrangement, presets};
 use replication::NodeId;
 
 pub(crate) use self::attendance::{JobsAttendance, absence_warning, attendance, attended_jobs};
+pub(crate) use self::events::events;
 pub(crate) use self::log::StatusLog;
 pub(crate) use self::text::printable;
 use self::text::printable_cell;
@@ -171,7 +173,8 @@ pub(crate) fn jobs(jobs: &[JobStatus]) -> Table {
         |status: &JobStatus| Some(format!("last error of {}: {}", status.job, status.last_error.as_ref()?));
     let lag_note = |status: &JobStatus| Unreplicated::of(status).as_ref().map(unreplicated_note);
     let header = ["Job", "State", "Node", "Standbys", "Round", "Stored", "Restarts", "Lag"];
-    let notes = [lag_note, output_note, note].iter().flat_map(|note| jobs.iter().filter_map(note)).collect();
+    let notes = [lag_note, output_note, note].into_iter().flat_map(|note| jobs.iter().filter_map(note));
+    let notes = notes.chain(jobs.iter().flat_map(events::advice)).collect();
     Table { notes, ..Table::new(header, jobs.iter().map(row)) }
 }
 

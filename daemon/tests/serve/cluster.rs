@@ -9,7 +9,7 @@ use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::daemon::LEARNING_PLANE;
 use checkpoint_store::jobs::Fence;
-use checkpoint_store::jobs::{JobName, Jobs, PutOptions, Saved, Stored};
+use checkpoint_store::jobs::{Catalog, JobName, Jobs, PutOptions, Saved, Stored};
 use replication::blobs::storage::SimulatedDisk;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::net::transport::intercept::Intercepted;
@@ -431,11 +431,11 @@ impl Cluster {
         let jobs = self.jobs(node)?;
         // Return the checkpoint only if it is also the newest in this node's local replica. A read through
         // the leader alone would not show that the checkpoint reached this node.
-        let own = jobs.local_catalog(job).await.ok()?;
-        latest(&jobs, job)
-            .await
-            .ok()?
-            .filter(|(stored, _)| Some(stored.content) == own.newest().map(|own| own.content))
+        let records = jobs.store().list().await.unwrap_or_else(|_| jobs.store().known());
+        let own = Catalog::all(&records).into_iter().find(|catalog| catalog.job == *job)?;
+        let own = own.newest()?;
+        let round = jobs.leader().is_none().then_some(own.round);
+        read(&jobs, job, round, None).await.ok()?.filter(|(stored, _)| stored.content == own.content)
     }
 
     pub(crate) async fn has(&self, node: NodeId, round: u64) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use checkpoint_store::Error;
 use checkpoint_store::jobs::{
     Change, Failover, JobState, Jobs, Journal, MAX_LOG_BYTES, Machine, MachineState, Release, Source,
 };
@@ -55,7 +56,9 @@ fn a_follower_reads_each_line_once_through_the_loss_of_the_leader_that_wrote_the
         let mut print = async |author: &Author, round: u64| {
             author.journal.write(format!("round {round}\n").as_bytes());
             author.journal.measure(round, Source::Train, &[("loss".into(), Some(round as f64))]);
-            let has_it = async || reader.log(&job(), from).await.ok().filter(|part| !part.lines.is_empty());
+            let line = format!("round {round}");
+            let has_it =
+                async || reader.log(&job(), from).await.ok().filter(|part| part.lines.contains(&line));
             let part = cluster.until("the line", has_it).await;
             followed.extend(part.lines);
             from = part.next;
@@ -72,6 +75,7 @@ fn a_follower_reads_each_line_once_through_the_loss_of_the_leader_that_wrote_the
         expected.extend((1..=20).map(|round| format!("round {round}")));
         let warning = "the last lines before this may be missing";
         expected.extend([
+            format!("node {leader} fell silent; no save is known to be lost ---"),
             format!("failover from node {leader} to node {next}; {warning} ---"),
             "round 19".into(),
         ]);
@@ -79,6 +83,52 @@ fn a_follower_reads_each_line_once_through_the_loss_of_the_leader_that_wrote_the
         let metrics = reader.metrics(&job()).await.unwrap();
         assert!(metrics.series["loss"][&Source::Train].points.keys().copied().eq(1..=19));
         assert_eq!(metrics.failovers, [Failover { round: 18, from: leader, to: next }]);
+    });
+}
+
+#[test]
+fn the_log_of_any_job_says_who_ran_it_and_why_that_ended() {
+    on_every_store(async |cluster, [leader, second, third]| {
+        let mut failing = Trainer::on(cluster, second).await;
+        let token = failing.token().await;
+        failing.jobs.release(&job(), token, Release::Failed("exit status: 1".into())).await.unwrap();
+        let output: String = (0..60).map(|line| format!("\x1b[31m{line}\n")).collect();
+        for _ in 0..2 {
+            failing.jobs.log_failed_output(&job(), token, output.clone()).await.unwrap();
+        }
+        let reader = cluster.ready(third).await;
+        assert_eq!(reader.log_failed_output(&job(), token, output).await, Err(Error::LeaseLost));
+
+        Trainer::on(cluster, second).await.token().await;
+        let vanished =
+            async || reader.statuses().await.ok()?.pop()?.events.pop_if(|last| last.version.is_none());
+        let pending = cluster.until("the end of the program", vanished).await;
+
+        let mut doomed = Trainer::on(cluster, leader).await;
+        doomed.token().await;
+        cluster.kill(leader);
+        let mut last = Trainer::on(cluster, third).await;
+        last.token().await;
+        reader.change(&job(), Change::Rollback { round: 1 }).await.unwrap();
+
+        let mut expected = vec![
+            format!("started on node {second} ---"),
+            format!("failed on node {second}: exit status: 1 ---"),
+        ];
+        expected.push(format!("--- the last output of the command that failed on node {second} ---"));
+        expected.extend((10..60).map(|line| line.to_string()));
+        let no_loss = "no save is known to be lost";
+        assert_eq!(pending.text, format!("ended on node {second} without releasing the lease; {no_loss}"));
+        expected.extend([
+            format!("restarted on node {second} ---"),
+            format!("{} ---", pending.text),
+            format!("failover from node {second} to node {leader} ---"),
+            format!("node {leader} fell silent; {no_loss} ---"),
+            format!("failover from node {leader} to node {third} ---"),
+            format!("the lease of node {third} was revoked; {no_loss} ---"),
+            "rolled back to round 1 ---".into(),
+        ]);
+        assert_eq!(lines(cluster, &reader).await, expected);
     });
 }
 

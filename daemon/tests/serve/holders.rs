@@ -79,8 +79,7 @@ fn a_recovery_keeps_the_pins_although_the_newest_round_is_elsewhere() {
         let node = *first.replicas.iter().find(|node| !second.replicas.contains(node)).unwrap();
         let jobs = cluster.ready(node).await;
         let pinned = jobs.change(&job(), Change::Pin { round: 1, pinned: true }).await.unwrap();
-        let has_pin =
-            async || jobs.local_catalog(&job()).await.ok().filter(|own| own.version == pinned.version);
+        let has_pin = async || jobs.local_catalog(&job()).filter(|own| own.version == pinned.version);
         cluster.until("the pin", has_pin).await;
         jobs.store().close().await;
 

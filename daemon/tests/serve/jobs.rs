@@ -33,6 +33,35 @@ fn any_host_writes_and_every_host_reads_it_at_once() {
 }
 
 #[test]
+fn a_host_that_is_cut_off_serves_its_rounds_only_by_number() {
+    // Only a store with a log can tell that it is cut off, and the daemon uses no other.
+    for store in ["raft", "ledger"] {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            for round in 2..=3 {
+                let leader = cluster.leader().await;
+                let host = if round == 2 { leader } else { cluster.others(leader)[0] };
+                let jobs = cluster.ready(host).await;
+                cluster.network(|plane| plane.isolate(host));
+                let other = cluster.ready(cluster.others(host)[0]).await;
+                let put = async || other.put(&job(), round, Fence::Unleased, value(round)).await.ok();
+                cluster.until("the put", put).await;
+
+                assert!(matches!(latest(&jobs, &job()).await, Err(Error::Unavailable(_))));
+                assert!(matches!(jobs.catalog(&job(), None).await, Err(Error::Unavailable(_))));
+                assert!(matches!(jobs.list().await, Err(Error::Unavailable(_))));
+                assert!(matches!(read(&jobs, &job(), Some(round), None).await, Err(Error::Unavailable(_))));
+                let (_, bytes) = read(&jobs, &job(), Some(round - 1), None).await.unwrap().unwrap();
+                assert_eq!(bytes, value(round - 1));
+
+                cluster.network(|plane| plane.repair());
+                cluster.all_have(round).await;
+            }
+        });
+    }
+}
+
+#[test]
 fn a_repeated_write_changes_nothing_also_after_a_failover() {
     on_every_store(async |cluster| {
         let first = cluster.put(3).await;

@@ -350,3 +350,30 @@ fn tokens_keep_growing_when_all_stores_are_lost() {
         assert!(Trainer::on(cluster, one).await.token().await > ahead.token);
     });
 }
+
+#[test]
+fn programs_that_save_as_they_fail_leave_a_good_round_but_the_loss_of_a_host_is_no_failure() {
+    on_every_store(async |cluster, [leader, holder, other]| {
+        let jobs = cluster.ready(other).await;
+        let good_round = async || jobs.statuses().await.unwrap()[0].good_rounds.before_failures;
+        let mut lost = Trainer::on(cluster, holder).await;
+        let token = lost.token().await;
+        lost.put(token, 2).await.unwrap();
+        cluster.kill(holder);
+
+        for round in 3..=8 {
+            let mut trainer = Trainer::on(cluster, [leader, other][round as usize % 2]).await;
+            let token = trainer.token().await;
+            trainer.put(token, round).await.unwrap();
+            assert_eq!(good_round().await, (round > 3).then_some(2));
+            // The others only exit.
+            if round > 5 {
+                trainer.jobs.release(&job(), token, Release::Failed("KeyError".into())).await.unwrap();
+            }
+        }
+
+        jobs.change(&job(), Change::Rollback { round: 2 }).await.unwrap();
+        assert_eq!(read(&jobs, &job(), None, None).await.unwrap().unwrap().1, value(2));
+        assert_eq!(good_round().await, None);
+    });
+}

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Change, FLUSH_PATIENCE, Lag, MAX_RETAINED, PutOptions, Release, Retention};
+use checkpoint_store::jobs::{
+    Change, FLUSH_PATIENCE, Lag, LeaseState, MAX_RETAINED, PutOptions, Release, Retention, Terms,
+};
 use futures_util::future::join_all;
 use replication::NodeId;
 use replication::testkit::conformance::parameters;
@@ -57,7 +59,7 @@ fn the_lag_is_shown_and_finishing_waits_for_the_last_the_best_and_the_pinned_sav
         sleep(10 * STEP).await;
         let status = cluster.ready(cluster.leader().await).await.statuses().await.unwrap().remove(0);
         assert_eq!(status.round, Some(1));
-        assert!(matches!(status.lag, Some(Lag { saved_round: 7, age_s: 1, .. })), "{status:?}");
+        assert!(matches!(status.lag, Some(Lag { saved_round: 7, age_s: 1, saves: 6, .. })), "{status:?}");
 
         trainer.jobs.release(&job(), token, Release::Finished).await.unwrap();
         assert_eq!(stored_rounds(cluster, host).await, [7, 5, 3, 2, 1]);
@@ -74,6 +76,70 @@ fn a_standby_gets_the_last_save_of_a_trainer_that_has_died() {
         drop(trainer);
         assert!(resumed_by(standby).await == model(7));
     });
+}
+
+/// Cuts off `host` once its saves have waited for two seconds. Returns a standby on another host.
+async fn fall_silent(cluster: &Cluster, host: NodeId) -> Trainer {
+    let standby = Trainer::on(cluster, cluster.others(host)[0]).await;
+    sleep(Duration::from_millis(1600)).await;
+    cluster.network(|plane| plane.isolate(host));
+    standby
+}
+
+#[test]
+fn saves_that_wait_for_a_slow_link_survive_a_short_outage_of_their_host_even_if_it_leads() {
+    on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
+        train(&trainer, token).await;
+        let standby = fall_silent(cluster, host).await;
+        sleep(Duration::from_secs(6)).await;
+        let status = standby.jobs.statuses().await.unwrap().remove(0);
+        assert_eq!((status.host, status.lag.map(|lag| lag.saves)), (Some(host), Some(6)));
+        assert!(status.takeover_in_s.is_some());
+
+        cluster.network(|plane| plane.repair());
+        cluster.until("the saves", async || trainer.jobs.flush(&job(), token).await.ok()).await;
+        assert_eq!(stored_rounds(cluster, host).await[0], 7);
+        assert_eq!(*standby.claim.state.borrow(), LeaseState::Waiting);
+    });
+}
+
+#[test]
+fn a_standby_waits_as_long_as_redoing_the_saves_would_take_and_the_log_counts_them() {
+    for (work_s, expected_s) in [(30, 39..44), (400, 299..304)] {
+        with_trainer_on_each_host(3, async |cluster, host, trainer, token| {
+            cluster.set_link(10, Some(BYTES_PER_S));
+            sleep(Duration::from_secs(work_s)).await;
+            train(&trainer, token).await;
+            let mut standby = fall_silent(cluster, host).await;
+
+            let begun = Instant::now();
+            standby.claim.state.wait_for(|state| *state != LeaseState::Waiting).await.unwrap();
+            assert!(expected_s.contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+            let log = standby.jobs.log(&job(), 0).await.unwrap().lines;
+            assert!(
+                log[1].ends_with(&format!("node {host} fell silent; 6 saves are lost, up to round 7 ---")),
+                "{log:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn neither_saves_that_have_arrived_nor_a_lease_timeout_of_its_own_delay_a_standby() {
+    for has_arrived in [true, false] {
+        on_slow_links(Retention::default(), async |cluster, host, mut trainer, _| {
+            let lease_timeout = (!has_arrived).then_some(Duration::from_secs(2));
+            trainer.claim = trainer.jobs.claim(job(), Terms { lease_timeout, ..Terms::default() });
+            let token = trainer.token().await;
+            train(&trainer, token).await;
+            if has_arrived {
+                trainer.jobs.flush(&job(), token).await.unwrap();
+            }
+
+            let mut standby = fall_silent(cluster, host).await;
+            timeout(Duration::from_secs(5), standby.token()).await.unwrap();
+        });
+    }
 }
 
 #[test]

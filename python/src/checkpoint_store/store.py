@@ -234,15 +234,19 @@ class Store:
             return []
 
     def set_retention(
-        self, last: int = 2, best: int = 0, mode: Literal["min", "max"] = "min", every_round: bool = False
+        self,
+        last: int | None = None,
+        best: int | None = None,
+        mode: Literal["min", "max"] | None = None,
+        every_round: bool | None = None,
     ) -> None:
-        """Set which checkpoints the job keeps.
+        """Change which checkpoints the job keeps. The settings that are left out stay as they are.
 
         It keeps the `last` newest checkpoints, the `best` checkpoints with the best metric, and all pinned checkpoints.
         `mode` says whether a lower ("min") or a higher ("max") metric is better. With `every_round`, no save is
-        replaced before it is replicated.
+        replaced before it is replicated. A new job has `last=2`, `best=0`, `mode="min"` and `every_round=False`.
         """
-        if last < 1 or best < 0 or mode not in ("min", "max"):
+        if (last is not None and last < 1) or (best is not None and best < 0) or mode not in (None, "min", "max"):
             raise Refused(
                 f'retention last={last!r}, best={best!r}, mode={mode!r}: use last >= 1, best >= 0, and "min" or "max"'
             )

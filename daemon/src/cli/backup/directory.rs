@@ -112,6 +112,9 @@ pub(super) struct Job {
     pub(super) identity: Identity,
     pub(super) state: JobState,
     pub(super) retention: Retention,
+    /// The round that the job keeps from before its failures.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) good_round: Option<u64>,
     /// Newest first.
     pub(super) checkpoints: Vec<Checkpoint>,
 }

@@ -8,6 +8,7 @@
 //!   restore   fetches the checkpoint        saves      markers, and the finish
 //!   watch     what the command has written  late       files written after the last put
 //!   every     saves the folder unasked      pace       when to do that, from the command's `pauses`
+//!   output    passes on what it prints
 //! ```
 
 mod check;
@@ -15,6 +16,7 @@ mod every;
 mod failures;
 mod late;
 mod outage;
+mod output;
 mod owner;
 mod pace;
 mod pauses;
@@ -44,6 +46,7 @@ pub(super) use self::check::is_executable;
 use self::failures::Failures;
 use self::late::LAST_PUT_VARIABLE;
 pub(super) use self::late::LastPut;
+use self::output::Output;
 pub(super) use self::owner::restore_lineage;
 use self::pace::Exit;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
@@ -72,6 +75,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long `run` waits for the job's lineage before it exits.
 const LINEAGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long `run` waits until the output of a failed command is in the job's log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SECONDS: f64 = 1e9;
 
 const AFTER_HELP: &str = "\
@@ -118,8 +123,11 @@ pub(super) struct RunArgs {
     /// never].
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     progress_timeout: Option<Duration>,
-    /// Let a standby take over only after this host has been unreachable for this long [default and minimum:
-    /// the election timeout, normally 2].
+    /// Let a standby take over only after this host has been unreachable for this long [minimum: the election
+    /// timeout, normally 2].
+    ///
+    /// The default is that minimum. If this host has saves that are not replicated yet, it is the time that
+    /// redoing them would take, up to 300.
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     lease_timeout: Option<Duration>,
     /// Give up after the command has failed or hung this many times on this host (see --failure-window).
@@ -413,8 +421,12 @@ impl Runner {
             }
 
             let watch = Watch::new(self, token, round);
-            let process = Process::spawn(&self.args.command, &self.environment(token, round), &lock.tag)?;
-            match self.supervise(process, &watch, &mut claim, token, lock, signals).await? {
+            let mut output = Output::default();
+            let environment = self.environment(token, round);
+            let process = Process::spawn(&self.args.command, &environment, &lock.tag, output.open()?)?;
+            let outcome = self.supervise(process, &watch, &mut claim, token, lock, signals).await?;
+            self.log_if_failed(token, &outcome, output.finish().await).await;
+            match outcome {
                 Outcome::Completed => match unless_stopped(signals, self.finish(token, &watch)).await {
                     Ok(finished) => finished.map(|()| Outcome::Completed),
                     Err(signal) => Ok(Outcome::Signalled(signal)),
@@ -434,6 +446,16 @@ impl Runner {
         };
 
         self.release(token, outcome, signals).await
+    }
+
+    /// Adds the last `output` of a command that has failed to the job's log.
+    async fn log_if_failed(&self, token: u64, outcome: &Outcome, output: String) {
+        if matches!(outcome, Outcome::Failed(_) | Outcome::FailedAfterFinish(_)) && !output.is_empty() {
+            let path = format!("log?lease={token}");
+            // The output has been printed here, and a standby must not wait for the log.
+            let _ =
+                timeout(LOG_TIMEOUT, self.call::<()>(Method::POST, &path, json!({ "output": output }))).await;
+        }
     }
 
     /// Releases the lease unless it has ended. Returns `outcome`, or the signal that has interrupted the release.

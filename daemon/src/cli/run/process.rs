@@ -173,6 +173,7 @@ impl Process {
         command: &[OsString],
         environment: &[(&str, OsString)],
         tag: &str,
+        [stdout, stderr]: [OwnedFd; 2],
     ) -> anyhow::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
         // This path works even if the program's file was replaced by an upgrade.
@@ -181,7 +182,9 @@ impl Process {
         keeper
             .envs(environment.iter().cloned())
             .env(TAG_VARIABLE, tag)
-            .stdin(OwnedFd::from(theirs.into_std()?));
+            .stdin(OwnedFd::from(theirs.into_std()?))
+            .stdout(stdout)
+            .stderr(stderr);
 
         // The other tasks are standbys. A trainer that took itself for rank 1 would write no checkpoints and no logs.
         if std::env::var("SLURM_STEP_NUM_TASKS").is_ok_and(|tasks| tasks != "1") {

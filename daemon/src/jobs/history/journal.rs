@@ -17,6 +17,9 @@ const MAX_LINE_BYTES: usize = 8 * 1024;
 /// A job's status has this many warnings, the newest ones.
 const MAX_WARNINGS: usize = 12;
 
+/// How much of the output of a failed command is kept.
+const MAX_LAST_LINES: usize = 50;
+
 /// What a lease holder adds to its job's history with one write.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::jobs) struct Batch {
@@ -41,6 +44,16 @@ pub(super) fn add_warning(warnings: &mut Vec<String>, warning: String) {
 }
 
 impl Batch {
+    /// Returns a batch with the last lines of `output`.
+    pub(super) fn of_last_lines(output: &str) -> Self {
+        let lines: Vec<&str> = output.split_terminator('\n').collect();
+        let mut batch = Self::default();
+        for line in &lines[lines.len().saturating_sub(MAX_LAST_LINES)..] {
+            Splitter::default().feed(format!("{line}\n").as_bytes(), &mut batch);
+        }
+        batch
+    }
+
     fn push(&mut self, text: String) {
         self.content.lines.push(self.line_count, text, MAX_PENDING_BYTES);
         self.line_count += 1;

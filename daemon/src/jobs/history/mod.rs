@@ -1,5 +1,5 @@
-//! A job's history: its log, its metrics and its failovers. The lease holder writes it to a slot of its own, so
-//! it outlives any host.
+//! A job's history: its log, its metrics and its failovers. The leader adds the job's events and what its lease holders
+//! send. It has a slot of its own, so it outlives any host.
 //!
 //! ```text
 //!   journal   what a process has produced since the last write      segment   the content, and its limits
@@ -27,6 +27,7 @@ pub(super) use self::journal::Batch;
 pub use self::journal::Journal;
 use self::segment::Segment;
 pub use self::segment::{Failover, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, Series, Source};
+use super::events::{Event, Events};
 use super::register::{Versioned, Writer};
 use super::{Content, JobName, Jobs, Request, fetch};
 use crate::Error;
@@ -94,6 +95,12 @@ pub(super) struct Index {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     digests: Vec<Digest>,
     author: Option<Author>,
+    /// The [version](Event::version) of the last event in the log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_event: Option<u64>,
+    /// The lease of the last command whose output was added after it had failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_output: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) output: Option<OutputLocation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,24 +131,93 @@ impl Versioned for Index {
     }
 }
 
+/// What to add to a history after the job's new events.
+pub(super) enum Addition<'a> {
+    Nothing,
+    /// What the holder of the lease `token` has produced.
+    Batch {
+        node: NodeId,
+        token: u64,
+        batch: Box<Batch>,
+        unix_s: u64,
+    },
+    /// The last output of the failed command that had the lease `token`.
+    Output {
+        node: NodeId,
+        token: u64,
+        output: &'a str,
+    },
+}
+
 impl Index {
-    /// Numbers the lines of `batch`, and marks the start of a new lease. Returns `None` for a repeated batch.
-    fn admit(&mut self, node: NodeId, token: u64, batch: Batch, unix_s: u64) -> Option<Segment> {
-        let Batch { sequence, line_count, content: Segment { lines, metrics }, is_last, folders, warnings } =
-            batch;
-        let mut segment = Segment { metrics, ..Segment::default() };
-        let mut replaces = match self.author {
-            Some(author) if author.token == token && author.sequence >= sequence => return None,
-            Some(author) if author.token == token => author.replaces,
-            previous => {
-                segment.lines.push(self.next_line, heading(previous, node, unix_s), MAX_LOG_BYTES);
-                self.next_line += 1;
-                previous.map(|previous| previous.node).filter(|previous| *previous != node)
+    /// Returns the segment with the new ones of `events` and with `addition`, or `None` if nothing is new.
+    fn admit(&mut self, events: &Events, addition: Addition<'_>) -> Option<Segment> {
+        let before = self.clone();
+        let mut segment = Segment::default();
+        for event in events.iter().filter(|event| event.version > before.last_event) {
+            self.admit_event(&mut segment, event.clone());
+        }
+        match addition {
+            Addition::Nothing => {}
+            Addition::Batch { node, token, batch, unix_s } => {
+                self.admit_batch(&mut segment, node, token, *batch, unix_s)
             }
-        };
-        for (number, text) in lines.kept {
+            Addition::Output { node, token, output } => self.admit_output(&mut segment, node, token, output),
+        }
+
+        let is_new = *self != before;
+        self.version += 1;
+        is_new.then_some(segment)
+    }
+
+    fn push(&mut self, segment: &mut Segment, line: String) {
+        segment.lines.push(self.next_line, line, MAX_LOG_BYTES);
+        self.next_line += 1;
+    }
+
+    fn push_batch(&mut self, segment: &mut Segment, batch: &mut Batch) {
+        for (number, text) in batch.content.lines.kept.drain(..) {
             segment.lines.push(self.next_line + number, text, MAX_LOG_BYTES);
         }
+        self.next_line += batch.line_count;
+    }
+
+    fn admit_event(&mut self, segment: &mut Segment, mut event: Event) {
+        if let Some(author) =
+            self.author.as_mut().filter(|author| event.started_on.is_some() && !author.has_closed)
+        {
+            author.has_closed = true;
+            event.text += "; the last lines before this may be missing";
+        }
+        self.last_event = event.version;
+        self.push(segment, event.to_string());
+    }
+
+    fn admit_output(&mut self, segment: &mut Segment, node: NodeId, token: u64, output: &str) {
+        if self.last_output.replace(token) != Some(token) {
+            self.push(segment, format!("--- the last output of the command that failed on node {node} ---"));
+            self.push_batch(segment, &mut Batch::of_last_lines(output));
+        }
+    }
+
+    /// Ignores a repeated batch.
+    fn admit_batch(
+        &mut self,
+        segment: &mut Segment,
+        node: NodeId,
+        token: u64,
+        mut batch: Batch,
+        unix_s: u64,
+    ) {
+        let mut replaces = match self.author {
+            Some(author) if author.token == token && author.sequence >= batch.sequence => return,
+            Some(author) if author.token == token => author.replaces,
+            previous => previous.map(|previous| previous.node).filter(|previous| *previous != node),
+        };
+        self.push_batch(segment, &mut batch);
+        let Batch { sequence, content, is_last, folders, warnings, .. } = batch;
+
+        segment.metrics = content.metrics;
         if let Some(round) = segment.metrics.resumed {
             segment.metrics.failovers.extend(replaces.take().map(|from| Failover { round, from, to: node }));
         }
@@ -150,10 +226,7 @@ impl Index {
         }
         warnings.into_iter().for_each(|warning| journal::add_warning(&mut self.warnings, warning));
         self.summarize_attendance(&segment.metrics, unix_s);
-        self.version += 1;
-        self.next_line += line_count;
         self.author = Some(Author { node, token, sequence, has_closed: is_last, replaces });
-        Some(segment)
     }
 
     fn summarize_attendance(&mut self, new: &Metrics, unix_s: u64) {
@@ -169,37 +242,22 @@ impl Index {
     }
 }
 
-/// Returns the line that precedes the output of a process on `node`.
-fn heading(previous: Option<Author>, node: NodeId, unix_s: u64) -> String {
-    let time = time::OffsetDateTime::UNIX_EPOCH.saturating_add(time::Duration::seconds(unix_s as i64));
-    let (hour, minute, second) = time.to_hms();
-    let event = match previous {
-        None => format!("started on node {node}"),
-        Some(previous) if previous.node == node => format!("restarted on node {node}"),
-        Some(previous) => format!("failover from node {} to node {node}", previous.node),
-    };
-    let is_cut = previous.is_some_and(|previous| !previous.has_closed);
-    let warning = if is_cut { "; the last lines before this may be missing" } else { "" };
-    format!("--- {} {hour:02}:{minute:02}:{second:02} UTC: {event}{warning} ---", time.date())
-}
-
 async fn load(node: &Node, job: &JobName, digest: Digest, bytes: u64) -> Result<Segment, StoreError> {
     let blob = fetch(node, job.history_slot(), Content { digest, bytes, is_folder: false }, &[]).await?;
     postcard::from_bytes(blob.load().await?.bytes()).map_err(|_| StoreError::Missing { digest })
 }
 
-/// Adds `batch` to the history of `job`, on the leader. The caller has checked the lease of `author`, which is a
-/// node and its token.
+/// Adds the new ones of `events` and then `addition` to the history of `job`, on the leader. The caller has checked the
+/// author's lease.
 pub(super) async fn append(
     node: &Node,
     job: &JobName,
     writer: &mut Writer<'_, Index>,
-    (author, token): (NodeId, u64),
-    batch: Batch,
-    unix_s: u64,
+    events: &Events,
+    addition: Addition<'_>,
 ) -> Result<(), Error> {
     let mut index = writer.read().await?;
-    let Some(mut segment) = index.admit(author, token, batch, unix_s) else { return Ok(()) };
+    let Some(mut segment) = index.admit(events, addition) else { return Ok(()) };
 
     let mut encoded = segment.encode();
     while let Some(Extent { bytes, .. }) =
@@ -243,7 +301,7 @@ pub(super) async fn clear(node: &Node, writer: &mut Writer<'_, Index>) -> Result
 /// A part of a job's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogPart {
-    /// The lines, with notices of failovers and of dropped lines.
+    /// The lines, with the job's events and notices of dropped lines.
     pub lines: Vec<String>,
     /// The position from which to read the lines that follow.
     pub next: u64,
@@ -285,6 +343,15 @@ impl Jobs {
             }
         };
         let _ = timeout(CLOSE_TIMEOUT, closing).await;
+    }
+
+    /// Adds the last lines of `output` to the log of `job`. It is from the failed command that has, or recently had,
+    /// the lease `token` on this host.
+    ///
+    /// # Errors
+    /// [`Error::LeaseLost`] or [`Error::Unavailable`].
+    pub async fn log_failed_output(&self, job: &JobName, token: u64, output: String) -> Result<(), Error> {
+        self.call(Request::AppendOutput { job: job.clone(), token, output }).await
     }
 
     /// Repeats an unacknowledged write, and then writes what is new. Returns its size, if there was any.

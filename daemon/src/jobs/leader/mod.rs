@@ -1,23 +1,29 @@
 //! The leader's side of the job service: it grants leases and changes the jobs' lists of checkpoints. Its
 //! state lasts for one epoch.
 
+mod leases;
+mod liveness;
+
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use replication::{BlobRef, Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 
 use super::catalog::{Catalog, Change, Content};
-use super::expiry::{Expiry, HostContact};
-use super::history::{self, Batch, Index};
+use super::events::Event;
+use super::expiry::Expiry;
+use super::history::{self, Addition, Batch, Index};
 use super::identity::{Identity, MAX_RESTORED_TOKEN};
-use super::lease::{Claim, Claims, Control, Holder, JobState, JobStatus, Lease, LeaseState, Release, Status};
+use super::lease::{Claim, JobState, JobStatus, Lease, Status};
 use super::outage::Outage;
 use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
-use super::{CLAIM_INTERVAL, Clock, JobName, Lag, Observer, Use, fetch, read, replay};
+use super::reports::Reports;
+use super::{Clock, JobName, Lag, Observer, Use, fetch, read, replay};
+use crate::error::error_line;
 use crate::{Error, lock};
 
 /// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
@@ -30,28 +36,49 @@ struct Job {
     history: Register<Index>,
     app: Register<Attachment>,
     inputs: Register<Attachment>,
-    /// The last error that a holder's host has reported, with the token of that lease.
-    error: Mutex<Option<LeaseError>>,
+    name: JobName,
+    last_heard: Mutex<Option<Heard>>,
+    /// Whether a task already waits to [log the new events](log_events).
+    is_logging: AtomicBool,
 }
 
-struct LeaseError {
+/// What the host of a lease has reported last.
+#[derive(Clone)]
+struct Heard {
     token: u64,
-    message: String,
-}
-
-/// A host's list of lease claims, and when it arrived.
-struct Report {
-    claims: Claims,
-    arrived: Instant,
+    unix_s: u64,
+    lag: Option<Lag>,
+    /// The last error, which may be from an earlier report.
+    error: Option<String>,
 }
 
 impl Job {
-    fn error_of(&self, lease: &Lease) -> Option<String> {
-        lock(&self.error)
-            .as_ref()
-            .filter(|error| error.token == lease.token)
-            .map(|error| error.message.clone())
+    fn heard_of(&self, token: u64) -> Option<Heard> {
+        lock(&self.last_heard).clone().filter(|heard| heard.token == token)
     }
+
+    fn error_of(&self, lease: &Lease) -> Option<String> {
+        self.heard_of(lease.token)?.error
+    }
+
+    fn hear(&self, claim: &Claim, unix_s: u64) {
+        let mut last = lock(&self.last_heard);
+        // A former holder may not know yet that its lease has ended.
+        let Some(token) = claim.token.filter(|token| last.as_ref().is_none_or(|last| last.token <= *token))
+        else {
+            return;
+        };
+        let earlier_error = last.take().filter(|last| last.token == token).and_then(|last| last.error);
+        *last = Some(Heard { token, unix_s, lag: claim.lag, error: claim.error.clone().or(earlier_error) });
+    }
+}
+
+/// Adds the events that the history of `job` lacks.
+async fn log_events(node: Node, job: Arc<Job>) -> Result<(), Error> {
+    let mut writer = job.history.writer().await;
+    job.is_logging.store(false, Ordering::Relaxed);
+    let events = job.lease.read().await?.events;
+    history::append(&node, &job.name, &mut writer, &events, Addition::Nothing).await
 }
 
 pub(super) struct Leader {
@@ -62,8 +89,9 @@ pub(super) struct Leader {
     clock: Clock,
     observer: Observer,
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
-    /// The latest report of each host.
-    hosts: Mutex<BTreeMap<NodeId, Report>>,
+    hosts: Mutex<Reports>,
+    /// The lags that hosts have announced, also before this epoch.
+    lagging: Arc<Mutex<Reports>>,
     submitting: tokio::sync::Mutex<()>,
 }
 
@@ -73,6 +101,7 @@ impl Leader {
         epoch: Epoch,
         expiry: Expiry,
         outage: Arc<Mutex<Outage>>,
+        lagging: Arc<Mutex<Reports>>,
         clock: Clock,
         observer: Observer,
     ) -> Self {
@@ -81,6 +110,7 @@ impl Leader {
             epoch,
             expiry,
             outage,
+            lagging,
             clock,
             observer,
             jobs: Mutex::default(),
@@ -104,10 +134,16 @@ impl Leader {
                 history,
                 app: attachment(Kind::App),
                 inputs: attachment(Kind::Inputs),
-                error: Mutex::default(),
+                name: name.clone(),
+                last_heard: Mutex::default(),
+                is_logging: AtomicBool::new(false),
             })
         };
         lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
+    }
+
+    fn unix_s(&self) -> u64 {
+        Duration::from_millis((self.clock)()).as_secs()
     }
 
     async fn empty_blob(&self) -> Result<PinnedBlob, Error> {
@@ -125,9 +161,15 @@ impl Leader {
         Ok(all)
     }
 
-    /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name. `unix_s` is
-    /// the current time.
-    pub(super) async fn statuses(&self, unix_s: u64) -> Result<Vec<JobStatus>, Error> {
+    /// Like [`list`](Self::list), but fails if another leader may have changed a catalog.
+    pub(super) async fn current_list(&self) -> Result<Vec<Catalog>, Error> {
+        let all = self.list().await?;
+        self.node.store.confirm(self.epoch, Confirmation::Index).await?;
+        Ok(all)
+    }
+
+    /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name.
+    pub(super) async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
         let catalogs = self.list().await?;
         let records = self.node.store.list().await?;
         let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, record)).collect();
@@ -147,15 +189,21 @@ impl Leader {
             let claimants = self.claimants(&name);
             let standing_by = self.standing_by(&name);
             let history = newest.get(&name.history_slot()).copied().and_then(Index::of);
-            JobStatus {
+            let is_held = self.is_held(&lease);
+            let catalog = catalog.cloned().map(|catalog| catalog.after_failures(lease.failures));
+            let mut status = JobStatus {
                 attendance: history.as_ref().and_then(|index| index.attendance),
                 warnings: history.as_ref().map(|index| index.warnings.clone()).unwrap_or_default(),
                 output: history.and_then(|index| index.output),
                 round,
-                checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
-                lag: self.lag(&lease).filter(|lag| Some(lag.saved_round) > round),
-                ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))
-            }
+                checkpoint_age_s: put_unix_s.map(|time| self.unix_s().saturating_sub(time)),
+                lag: lease.holder().and_then(|holder| self.current_lag(holder)),
+                takeover_in_s: lease.holder().and_then(|holder| self.wait_for_saves(holder)),
+                good_rounds: catalog.map(|catalog| catalog.good_rounds()).unwrap_or_default(),
+                ..lease.describe(name, is_held, &claimants, &standing_by, job.error_of(&lease))
+            };
+            status.events.extend(self.ending(&job, &lease).filter(|_| !is_held).map(|(_, event)| event));
+            status
         };
 
         let mut statuses: Vec<JobStatus> = leases.into_iter().map(describe).collect();
@@ -168,54 +216,52 @@ impl Leader {
         Ok(statuses)
     }
 
-    /// Returns the lag that the host of the holder of `lease` has last reported.
-    fn lag(&self, lease: &Lease) -> Option<Lag> {
-        let holder = lease.holder()?;
-        let hosts = lock(&self.hosts);
-        let Report { claims: report, arrived } = hosts.get(&holder.node)?;
-        let lag = report.claims.iter().find(|claim| claim.id == holder.claim)?.lag?;
-        Some(Lag { age_s: lag.age_s.saturating_add(arrived.elapsed().as_secs()), ..lag })
-    }
-
-    /// Returns the live trainers that wait for the lease of `job`.
-    fn claimants(&self, job: &JobName) -> Vec<Holder> {
-        let of_host = |(node, Report { claims: report, .. }): (&NodeId, &Report)| {
-            let claims = report.claims.iter().filter(|claim| claim.job == *job && claim.token.is_none());
-            claims.map(|claim| claim.holder(*node)).collect::<Vec<_>>()
-        };
-        let mut claimants: Vec<Holder> = lock(&self.hosts).iter().flat_map(of_host).collect();
-        claimants.retain(|claimant| self.is_alive(Holder { timeout_ms: None, ..*claimant }));
-        claimants
-    }
-
-    /// Returns the hosts that [stand by](super::Jobs::stand_by) for `job`. They report only changes, so they count
-    /// as long as they are connected.
-    pub(super) fn standing_by(&self, job: &JobName) -> Vec<NodeId> {
-        let connected = self.node.planes.replication.connected().borrow().clone();
-        let is_up = |node: &NodeId| *node == self.node.id() || connected.contains(node);
-        let stands_by = |(node, Report { claims: report, .. }): (&NodeId, &Report)| {
-            report.standing_by.contains(job).then_some(*node)
-        };
-        lock(&self.hosts).iter().filter_map(stands_by).filter(is_up).collect()
-    }
-
-    /// Adds `batch` to a job's history, if `from` holds the lease `token`. `unix_s` is the current time.
+    /// Adds `batch` to a job's history, if `from` holds the lease `token`.
     pub(super) async fn append(
         &self,
         from: NodeId,
         name: &JobName,
         token: u64,
         batch: Batch,
-        unix_s: u64,
     ) -> Result<(), Error> {
         let job = self.job(name);
         let mut writer = job.history.writer().await;
         self.authorize(&job, from, Some(token)).await?;
-        history::append(&self.node, name, &mut writer, (from, token), batch, unix_s).await
+        let addition = Addition::Batch { node: from, token, batch: Box::new(batch), unix_s: self.unix_s() };
+        history::append(&self.node, name, &mut writer, &job.lease.read().await?.events, addition).await
     }
 
+    /// Adds the last `output` of a failed command to a job's history. Its lease `token` may have ended, because a
+    /// program that releases the lease itself prints its traceback afterwards.
+    pub(super) async fn append_output(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        token: u64,
+        output: &str,
+    ) -> Result<(), Error> {
+        let job = self.job(name);
+        let mut writer = job.history.writer().await;
+        let events = job.lease.read().await?.events;
+        if !events.has_started(from, token) {
+            return Err(Error::LeaseLost);
+        }
+        history::append(
+            &self.node,
+            name,
+            &mut writer,
+            &events,
+            Addition::Output { node: from, token, output },
+        )
+        .await
+    }
+
+    /// Returns the index of a job's history, after adding the events that it lacks.
     pub(super) async fn history(&self, name: &JobName) -> Result<Index, Error> {
-        let index = self.job(name).history.read().await?;
+        let job = self.job(name);
+        // The log must stay readable on full disks.
+        let _ = Box::pin(log_events(self.node.clone(), job.clone())).await;
+        let index = job.history.read().await?;
         self.node.store.confirm(self.epoch, Confirmation::Index).await?;
         Ok(index)
     }
@@ -240,10 +286,8 @@ impl Leader {
         let lease = job.lease.read().await?;
         if current.submission.as_ref().is_some_and(|submission| submission.id == id) {
             let is_incomplete = |lease: &Lease| lease.job.is_none() || !lease.may_run();
-            return self
-                .update_lease(&job, &|lease| is_incomplete(lease).then(|| lease.submit(name)))
-                .await
-                .map(drop);
+            let submit = |lease: &Lease| is_incomplete(lease).then(|| lease.submit(name));
+            return self.update_lease(&job, self.event("submitted"), &submit).await.map(drop);
         } else if !replaces && (lease.job.is_some() || job.catalog.read().await?.newest().is_some()) {
             return Err(Error::Refused(format!("job {name} exists; use another name")));
         }
@@ -257,7 +301,7 @@ impl Leader {
         writer
             .write(Attachment { version: current.version + 1, content: Some(content), submission }, blob)
             .await?;
-        self.update_lease(&job, &|lease| Some(lease.submit(name))).await?;
+        self.update_lease(&job, self.event("submitted"), &|lease| Some(lease.submit(name))).await?;
 
         tracing::info!(job = %name, "submitted");
         Ok(())
@@ -265,7 +309,9 @@ impl Leader {
 
     pub(super) async fn abandon(&self, name: &JobName, attempt: u64, error: &str) -> Result<(), Error> {
         let abandon = |lease: &Lease| lease.abandon(attempt, error, self.is_held(lease));
-        self.update_lease(&self.job(name), &abandon).await.map(drop)
+        let event =
+            Event { error: Some(error_line(error)), ..Event::new(self.unix_s(), "failed on every host") };
+        self.update_lease(&self.job(name), Some(event), &abandon).await.map(drop)
     }
 
     pub(super) async fn attempt(&self, name: &JobName) -> Result<u64, Error> {
@@ -305,13 +351,13 @@ impl Leader {
     }
 
     /// Deletes all of a job but its catalog.
-    async fn delete_history_and_lease(&self, job: &Job) -> Result<(), Error> {
+    async fn delete_history_and_lease(&self, job: &Arc<Job>) -> Result<(), Error> {
         self.detach(&job.app).await?;
         self.detach(&job.inputs).await?;
         // Keep the history locked until the lease has ended, so that its holder cannot write again.
         let mut writer = job.history.writer().await;
         history::clear(&self.node, &mut writer).await?;
-        self.update_lease(job, &Lease::delete).await.map(drop)
+        self.update_lease(job, None, &Lease::delete).await.map(drop)
     }
 
     /// Returns the current catalog of a job. If the caller passes its lease `token`, waits for any write in
@@ -356,7 +402,7 @@ impl Leader {
         if let Some(lineage) = identity.lineage {
             self.change(self.node.id(), name, None, Change::Restore(lineage)).await?;
         }
-        self.update_lease(&job, &|lease| lease.skip_past(identity.token)).await.map(drop)
+        self.update_lease(&job, None, &|lease| lease.skip_past(identity.token)).await.map(drop)
     }
 
     async fn authorize(&self, job: &Job, from: NodeId, token: Option<u64>) -> Result<(), Error> {
@@ -398,6 +444,7 @@ impl Leader {
                 Some(unsettled) => unsettled,
                 None => writer.read().await?,
             };
+            let current = current.after_failures(job.lease.read().await?.failures);
             let next = match current.apply(change, self.epoch) {
                 // The lease may have passed on during the transfer. Then that is the cause to report.
                 Err(error @ Error::OldRound { .. }) => {
@@ -414,7 +461,10 @@ impl Leader {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
                 // The lease holder itself goes back, so it keeps its lease.
                 Change::Rollback { .. } if token.is_some() => self.authorize(&job, from, token).await?,
-                Change::Rollback { .. } => drop(self.update_lease(&job, &Lease::revoke).await?),
+                Change::Rollback { round } => {
+                    let event = self.event(&format!("rolled back to round {round}"));
+                    self.update_lease(&job, event, &Lease::revoke).await?;
+                }
                 Change::Delete => self.delete_history_and_lease(&job).await?,
                 Change::Pin { .. } | Change::Retain(_) | Change::Restore(_) => {}
             }
@@ -472,188 +522,26 @@ impl Leader {
         }
     }
 
-    /// Writes the record that `change` returns, if any. Returns the current record.
-    async fn update_lease(
-        &self,
-        job: &Job,
-        change: &(dyn Fn(&Lease) -> Option<Lease> + Sync),
-    ) -> Result<Lease, Error> {
-        let mut writer = job.lease.writer().await;
-        let Some(next) = change(&writer.read().await?) else { return writer.confirm().await };
-        writer.write(next.clone(), self.empty_blob().await?).await?;
-        Ok(next)
-    }
-
-    pub(super) async fn release(
-        &self,
-        from: NodeId,
-        name: &JobName,
-        token: u64,
-        release: Release,
-    ) -> Result<(), Error> {
-        let job = self.job(name);
-        let released = |lease: &Lease| {
-            lease.is_held_by(from, token).then(|| lease.release(&release, job.error_of(lease)))
-        };
-        let lease = self.update_lease(&job, &released).await?;
-        if release == Release::Finished && lease.status != Status::Finished {
-            return Err(Error::LeaseLost);
-        }
-        tracing::info!(job = %name, ?release, "lease released");
-        Ok(())
-    }
-
-    /// Frees the kept rounds of a job if it has finished.
-    pub(super) async fn free_replay(&self, name: &JobName) -> Result<(), Error> {
+    /// Frees what a job no longer needs if it has finished: its good round, and the rounds kept for a replay.
+    pub(super) async fn free_finished(&self, name: &JobName) -> Result<(), Error> {
         let job = self.job(name);
         // If the job is resumed meanwhile, its ServerApp waits for this lock before it reads a checkpoint.
         let mut writer = job.catalog.writer().await;
-        if job.lease.read().await?.status == Status::Finished {
+        let lease = job.lease.read().await?;
+        if lease.status != Status::Finished {
+            return Ok(());
+        }
+
+        let current = writer.read().await?.after_failures(lease.failures);
+        if let Some(next) = current.clone().after_finish()
+            && let Some(newest) = next.newest()
+        {
+            let blob = read(&self.node, &current, newest).await?;
+            writer.write(next, blob).await?;
+        }
+        if !current.bases.is_empty() {
             replay::free(&self.node, &mut writer).await?;
         }
         Ok(())
-    }
-
-    pub(super) async fn control(&self, name: &JobName, control: Control) -> Result<(), Error> {
-        let change = |lease: &Lease| lease.control(name, control, self.is_held(lease));
-        let lease = self.update_lease(&self.job(name), &change).await?;
-        if control == Control::Finish && lease.status != Status::Finished {
-            return Err(Error::Refused(format!(
-                "job {name} is not stopped; stop it first, or pass the lease's token"
-            )));
-        }
-        Ok(())
-    }
-
-    fn is_held(&self, lease: &Lease) -> bool {
-        lease.holder().is_some_and(|holder| self.is_alive(holder))
-    }
-
-    /// Returns whether the host of `holder` has reported that the claim has ended.
-    fn has_withdrawn(&self, holder: Holder) -> bool {
-        let lacks_claim = |Report { claims: report, .. }: &Report| {
-            report.claims.iter().all(|claim| claim.id != holder.claim)
-        };
-        lock(&self.hosts).get(&holder.node).is_some_and(lacks_claim)
-    }
-
-    /// Returns whether the process that was granted a lease should be considered alive, based on the latest
-    /// report from its host.
-    fn is_alive(&self, holder: Holder) -> bool {
-        let is_excused = lock(&self.outage).excuses_silence(Instant::now());
-        !self.has_withdrawn(holder) && (is_excused || !self.time_left(holder).is_zero())
-    }
-
-    fn time_left(&self, holder: Holder) -> Duration {
-        let planes = &self.node.planes;
-        let round_trip = planes.learning.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
-        let is_connected =
-            holder.node == self.node.id() || planes.replication.connected().borrow().contains(&holder.node);
-        let contact = HostContact {
-            reported: lock(&self.hosts).get(&holder.node).map(|report| report.arrived),
-            round_trip: round_trip.map_or(Duration::ZERO, |(_, time)| time),
-            is_connected,
-        };
-        self.expiry.time_left(holder, contact, Instant::now())
-    }
-
-    /// Renews or grants the leases that host `from` claims. Returns the state of each claim by id, omitting
-    /// claims whose outcome is not known yet.
-    pub(super) async fn claims(self: Arc<Self>, from: NodeId, report: Claims) -> BTreeMap<u64, LeaseState> {
-        for claim in report.claims.iter().chain(&report.ended) {
-            if let Some((token, message)) = claim.token.zip(claim.error.clone()) {
-                *lock(&self.job(&claim.job).error) = Some(LeaseError { token, message });
-            }
-        }
-
-        {
-            let mut hosts = lock(&self.hosts);
-            let is_newer = |Report { claims: known, .. }: &Report| {
-                known.process == report.process && known.sequence > report.sequence
-            };
-            if hosts.get(&from).is_some_and(is_newer) {
-                return BTreeMap::new();
-            }
-            hosts.insert(from, Report { claims: report.clone(), arrived: Instant::now() });
-        }
-
-        // The answer must not delay the host's next report, which renews its other leases.
-        let leader = &self;
-        let decide = |claim: Claim| async move {
-            let state = timeout(CLAIM_INTERVAL, leader.decide(from, &claim)).await.ok()??;
-            Some((claim.id, state))
-        };
-
-        let answers: BTreeMap<_, _> =
-            join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect();
-
-        // A new holder may release its lease before its host reports again, and must not look like a standby then.
-        for claim in lock(&self.hosts).get_mut(&from).into_iter().flat_map(|report| &mut report.claims.claims)
-        {
-            if let Some(LeaseState::Held { token, .. }) = answers.get(&claim.id) {
-                claim.token = Some(*token);
-            }
-        }
-        answers
-    }
-
-    /// Returns the state of `claim`. If the lease that it waits for expires before the host's next report, waits
-    /// for that.
-    async fn decide(self: &Arc<Self>, from: NodeId, claim: &Claim) -> Option<LeaseState> {
-        let state = self.answer(from, claim).await?;
-        if state == LeaseState::Waiting
-            && let Some(holder) = self.job(&claim.job).lease.known().and_then(|lease| lease.holder())
-            && let time_left = self.time_left(holder)
-            && time_left < CLAIM_INTERVAL
-        {
-            sleep(time_left).await;
-            return self.answer(from, claim).await;
-        }
-        Some(state)
-    }
-
-    async fn answer(self: &Arc<Self>, from: NodeId, claim: &Claim) -> Option<LeaseState> {
-        match self.known_answer(from, claim) {
-            Some(state) => Some(state),
-            // The task keeps writing the grant if the caller gives up. The host learns the result with its next
-            // report.
-            None => tokio::spawn(self.clone().grant(from, claim.clone())).await.ok()?,
-        }
-    }
-
-    fn known_answer(&self, from: NodeId, claim: &Claim) -> Option<LeaseState> {
-        let job = self.job(&claim.job);
-        let lease = job.lease.known().filter(|_| job.lease.is_settled())?;
-        lease.answer(from, claim, self.epoch, |holder| self.is_alive(holder))
-    }
-
-    /// Grants the job's lease to `claim` if the lease is available. Returns the claim's state, or `None` if
-    /// the outcome is not known yet.
-    async fn grant(self: Arc<Self>, from: NodeId, claim: Claim) -> Option<LeaseState> {
-        let job = self.job(&claim.job);
-        // Return at once if another write to this lease is in progress. That write blocks while there is no
-        // quorum, so waiting for it would make the hosts' lease reports pile up.
-        let mut writer = job.lease.try_writer()?;
-        let lease = writer.read().await.ok()?;
-
-        let answer = || lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder));
-        let is_silent = |holder: Holder| holder != claim.holder(from) && !self.has_withdrawn(holder);
-        if answer().is_none() && lease.holder().is_some_and(is_silent) {
-            // This leader may be the one that is cut off. Its grant would then take effect when the quorum
-            // returns, and end the lease of a trainer that never failed.
-            let confirmed = self.node.store.confirm(self.epoch, Confirmation::Index).await;
-            if confirmed.is_err() {
-                lock(&self.outage).record(Instant::now());
-            }
-        }
-        if let Some(state) = answer() {
-            return Some(state);
-        }
-
-        let granted =
-            lease.grant(&claim.job, claim.holder(from), self.epoch, job.error_of(&lease), (self.clock)());
-        writer.write(granted.clone(), self.empty_blob().await.ok()?).await.ok()?;
-        tracing::info!(job = %claim.job, node = %from, token = granted.token, "lease granted");
-        granted.answer(from, &claim, self.epoch, |_| true)
     }
 }

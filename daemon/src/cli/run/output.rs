@@ -1,0 +1,131 @@
+//! Passes the command's output on, and remembers its end for the job's log.
+//!
+//! The command must not notice: it gets a terminal where `run` has one, so that it buffers and draws as it would have.
+//! If `run`'s standard output and standard error are the same file, they share one channel, which keeps their order.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::termios::{self, OptionalActions, OutputModes};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+
+use crate::lock;
+
+const TAIL_BYTES: usize = 16 * 1024;
+/// The capacity of a pipe.
+const BUFFER_BYTES: usize = 64 * 1024;
+/// How long the output may stay silent but open once the command's processes have exited. It may have been passed to a
+/// service that outlives them.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+struct Progress {
+    tail: VecDeque<u8>,
+    /// How many reads are being passed on, or have been.
+    begun: u64,
+    done: u64,
+}
+
+/// The output of one start of the command.
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    progress: Arc<Mutex<Progress>>,
+    copies: Vec<JoinHandle<()>>,
+}
+
+impl Output {
+    /// Returns the standard output and the standard error for the command.
+    pub(super) fn open(&mut self) -> io::Result<[OwnedFd; 2]> {
+        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+        let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
+        let is_shared = identity(&stdout)? == identity(&stderr)?;
+
+        let first = self.lead_to(stdout)?;
+        let second = if is_shared { first.try_clone()? } else { self.lead_to(stderr)? };
+        Ok([first, second])
+    }
+
+    fn lead_to(&mut self, target: File) -> io::Result<OwnedFd> {
+        let (reader, writer) = if target.is_terminal() {
+            terminal_like(&target)?
+        } else {
+            io::pipe().map(|(reader, writer)| (reader.into(), writer.into()))?
+        };
+        let progress = self.progress.clone();
+        self.copies.push(spawn_blocking(move || copy(reader.into(), target, &progress)));
+        Ok(writer)
+    }
+
+    /// Waits until all output is passed on, and returns its end. The command's processes must have exited.
+    pub(super) async fn finish(self) -> String {
+        let has_stalled = |done_before: u64| {
+            let Progress { begun, done, .. } = *lock(&self.progress);
+            begun == done && done == done_before
+        };
+        for mut copy in self.copies {
+            loop {
+                let done_before = lock(&self.progress).done;
+                if timeout(END_TIMEOUT, &mut copy).await.is_ok() || has_stalled(done_before) {
+                    break;
+                }
+            }
+        }
+        String::from_utf8_lossy(lock(&self.progress).tail.make_contiguous()).into_owned()
+    }
+}
+
+/// Returns the two ends of a new pseudoterminal with the size of `terminal`.
+fn terminal_like(terminal: &File) -> io::Result<(OwnedFd, OwnedFd)> {
+    let mut ends = [0; 2];
+    let [reader, writer] = &mut ends;
+    // SAFETY: The first two pointers are valid for writes, and the others may be null.
+    if unsafe { libc::openpty(reader, writer, std::ptr::null_mut(), std::ptr::null(), std::ptr::null()) } != 0
+    {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: `openpty` has just opened both descriptors, and nothing else owns them.
+    let [reader, writer] = ends.map(|end| unsafe { OwnedFd::from_raw_fd(end) });
+    fcntl_setfd(&reader, FdFlags::CLOEXEC)?;
+    fcntl_setfd(&writer, FdFlags::CLOEXEC)?;
+
+    // The real terminal turns a newline into two characters.
+    let mut settings = termios::tcgetattr(&writer)?;
+    settings.output_modes.remove(OutputModes::OPOST);
+    termios::tcsetattr(&writer, OptionalActions::Now, &settings)?;
+    termios::tcsetwinsize(&writer, termios::tcgetwinsize(terminal)?)?;
+    Ok((reader, writer))
+}
+
+fn copy(mut source: File, mut target: File, progress: &Mutex<Progress>) {
+    let is_terminal = target.is_terminal();
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        let bytes = match source.read(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            // A pseudoterminal ends with an error.
+            Ok(0) | Err(_) => return,
+            Ok(length) => &buffer[..length],
+        };
+        {
+            let Progress { tail, begun, .. } = &mut *lock(progress);
+            tail.extend(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
+            tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+            *begun += 1;
+        }
+
+        // Training goes on if the terminal has closed, or the disk of a log file is full.
+        let _ = target.write_all(bytes);
+        if is_terminal {
+            let _ = termios::tcgetwinsize(&target).and_then(|size| termios::tcsetwinsize(&source, size));
+        }
+        lock(progress).done += 1;
+    }
+}
