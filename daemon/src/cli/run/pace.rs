@@ -224,7 +224,7 @@ impl Pace {
         self.stop = Some(Stop {
             at: now,
             was_writing: [&self.calm, &self.all].map(is_writing),
-            had_unfinished_file: self.has_unfinished_file(3 * SHORT_REST),
+            had_unfinished_file: self.has_unfinished_file(REST),
         });
     }
 

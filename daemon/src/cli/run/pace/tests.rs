@@ -226,6 +226,14 @@ fn a_stop_never_saves_a_checkpoint_that_it_has_cut_off() {
 }
 
 #[test]
+fn a_stop_does_not_save_a_write_that_had_stalled_for_a_moment() {
+    let piece = Look { changes: vec![change("model", ChangeKind::Grown, LARGE)], epoch: None };
+    let mut looks = vec![piece.clone(); 5];
+    looks.extend(vec![Look::default(); 8]);
+    assert!(!Run::of(&looks, 100_000, 1).stop(&[piece], Exit::Obeyed));
+}
+
+#[test]
 fn a_stop_saves_a_folder_at_rest_and_what_the_command_writes_in_reply() {
     let saving =
         |looks| vec![Look { changes: vec![change("0", ChangeKind::Grown, LARGE)], epoch: None }; looks];
