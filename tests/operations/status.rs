@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::hosts::{Hosts, wait_for};
@@ -82,17 +83,23 @@ fn an_open_page_says_how_old_it_is_and_stops_looking_healthy_without_its_daemon(
     // The browser's time runs ahead, so a stand-in repeats the daemon's responses, and fails after one update.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
+    let pages = [page.clone(), page.replace("no job yet", "no job now")];
+    let pages = Arc::new(Mutex::new(pages.into_iter()));
+    let answer = move |mut stream: TcpStream| {
+        let head = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head = Vec::from_iter(head.take_while(|line| !line.is_empty()));
+        let response = match head.first().and_then(|line| line.split(' ').nth(1)) {
+            Some("/") => pages.lock().unwrap().next(),
+            Some("/page.js") => Some(script),
+            _ => None,
+        };
+        let _ = stream.write_all(response.unwrap_or_default().as_bytes());
+    };
     std::thread::spawn(move || {
-        let mut pages = [page.clone(), page.replace("no job yet", "no job now")].into_iter();
-        for mut stream in listener.incoming().flatten() {
-            let head = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head = Vec::from_iter(head.take_while(|line| !line.is_empty()));
-            let response = match head.first().and_then(|line| line.split(' ').nth(1)) {
-                Some("/") => pages.next(),
-                Some("/page.js") => Some(script.clone()),
-                _ => None,
-            };
-            let _ = stream.write_all(response.unwrap_or_default().as_bytes());
+        // The browser also opens connections that it never uses.
+        for stream in listener.incoming().flatten() {
+            let answer = answer.clone();
+            std::thread::spawn(move || answer(stream));
         }
     });
 
