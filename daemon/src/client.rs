@@ -336,7 +336,7 @@ impl Client {
 }
 
 fn put_path(job: &JobName, options: PutOptions) -> String {
-    let PutOptions { round, metric, has_diverged, pin, unpin, amend } = options;
+    let PutOptions { round, metric, has_diverged, pin, unpin, amend, .. } = options;
     let metric = metric.or(has_diverged.then_some(f64::NAN));
     let round = round.map_or("next".into(), |round| round.to_string());
     let metric = metric.map(|metric| format!("&metric={metric:e}")).unwrap_or_default();

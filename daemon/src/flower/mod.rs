@@ -18,6 +18,7 @@
 //!   host      what the sessions on one host share                     gate      what a trainer may do to a host
 //!   trust     which hosts a trainer obeys                             git       which files git ignores
 //!   omit      what is no part of an app                               lender    lets Python read from the store
+//!   losses    the metric of each checkpoint
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -33,6 +34,7 @@ mod git;
 mod host;
 mod inputs;
 mod lender;
+mod losses;
 mod machines;
 mod omit;
 mod output;

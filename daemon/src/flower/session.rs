@@ -18,6 +18,7 @@ use super::archive::Archive;
 use super::delivery::{Absence, Contacts};
 use super::gate::{self, Pace};
 use super::host::{Host, KEPT_MESSAGES};
+use super::losses::Losses;
 use super::machines::{Presences, Training};
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
@@ -606,6 +607,7 @@ impl Session {
         let job = self.host.app.job();
         let blobs = self.host.courier.blobs();
         let mut outbox = Outbox::default();
+        let mut losses = Losses::default();
 
         loop {
             match reader.read(self.host.courier.blobs()).await? {
@@ -624,7 +626,8 @@ impl Session {
                 (FromPython::Save { round, keep, forget }, Some(new)) => {
                     let folder;
                     (folder, archive) = archive.extend(blobs, &new, &keep, &forget).await?;
-                    self.retry(|| jobs.commit(job, Some(round), Fence::Lease(self.token), &folder, None))
+                    let options = losses.put_options(round);
+                    self.retry(|| jobs.commit_with(job, Fence::Lease(self.token), folder.clone(), options))
                         .await?;
                     failures.reached(Some(round));
                     let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
@@ -636,6 +639,7 @@ impl Session {
                     self.send(ToPython::Rounds { rounds }, None).await;
                 }
                 (FromPython::Metrics { round, source, values }, _) => {
+                    losses.record(round, &values);
                     self.output.journal.measure(round, source, &values);
                     (self.host.observer)(Event::Metrics { round, source, values });
                 }

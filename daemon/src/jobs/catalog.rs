@@ -92,6 +92,9 @@ pub struct PutOptions {
     /// Whether the writer's metric is NaN or infinite, which `metric` cannot be.
     #[serde(skip_serializing_if = "is_default")]
     pub has_diverged: bool,
+    /// An earlier round and its finite metric, for a writer that evaluates a round after it has stored it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub earlier_metric: Option<(u64, f64)>,
     /// Whether to pin the checkpoint.
     #[serde(skip_serializing_if = "is_default")]
     pub pin: bool,
@@ -358,7 +361,7 @@ impl Catalog {
                 next.amend(digest, content, epoch)?;
             }
             Change::Put { options, content, unix_s, is_base, nonce } => {
-                let PutOptions { round, metric, has_diverged, pin, unpin, .. } = options;
+                let PutOptions { round, metric, has_diverged, earlier_metric, pin, unpin, .. } = options;
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -379,7 +382,13 @@ impl Catalog {
                         next.bases.insert(0, round);
                     }
                     next.put_unix_s = unix_s;
-                    next.has_diverged = has_diverged || (self.has_diverged && metric.is_none());
+                    let has_metric = metric.is_some() || earlier_metric.is_some();
+                    next.has_diverged = has_diverged || (self.has_diverged && !has_metric);
+                    if let Some((earlier, metric)) = earlier_metric
+                        && let Ok(position) = next.position(earlier)
+                    {
+                        next.checkpoints[position].metric = Some(metric);
+                    }
                     next.probation = self.probation.and_then(|probation| probation.after_round(unix_s));
                     // The version tells apart the jobs that one daemon starts under the same name.
                     next.lineage.get_or_insert(Lineage(nonce.wrapping_add(self.version)));
