@@ -109,7 +109,10 @@ impl Runner {
             };
             if watch.written(&self.dir.exclude)?.iter().any(is_result) {
                 let source = Source::scan(&self.dir.path, &self.dir.exclude)?;
-                client.put_as(self.job(), lease, Arc::new(source), PutOptions::default()).await?;
+                let stored =
+                    client.put_as(self.job(), lease, Arc::new(source), PutOptions::default()).await?;
+                let put = LastPut { digest: stored.digest, is_numbered: false, exclude: String::new() };
+                put.write(&self.dir.last_put_file);
             }
             return Ok(());
         };
@@ -122,9 +125,8 @@ impl Runner {
             return Ok(());
         }
 
-        // A program that has put nothing in this run has not shown that it cares for numbers.
-        let has_put = Some(newest.info.round) != watch.restored_round;
-        let is_numbered = newest.put.as_ref().map_or(has_put, |put| put.is_numbered);
+        // In doubt, take no number that the program may want.
+        let is_numbered = newest.put.as_ref().is_none_or(|put| put.is_numbered);
         let replacing = late.iter().filter(|(path, file)| newest.is_replaced_by(path, file));
         let replacing: BTreeSet<&Path> = replacing.map(|(path, _)| path.as_path()).collect();
         let adds_round = !replacing.is_empty() && !is_numbered;

@@ -24,7 +24,7 @@ pub(super) const PAUSES_PER_LISTING: u32 = 10;
 /// The folder during one run of the command.
 pub(super) struct Watch<'a> {
     runner: &'a Runner,
-    pub(super) restored_round: Option<u64>,
+    restored_round: Option<u64>,
     restored: Listing,
     pub(super) every: Option<Every<'a>>,
 }
