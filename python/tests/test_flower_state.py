@@ -95,16 +95,17 @@ class ClientStateTest(InFolder):
         backup = dict(hosts.checkpoints)
         hosts.train(12, fraction=1)
         hosts.checkpoints = dict(backup)
-        for _ in range(2):
-            with self.assertRaisesRegex(Unfaithful, "after round 8, a ClientApp no longer has") as raised:
-                hosts.train(12, fraction=1)
-            self.assertEqual(hosts.checkpoints, backup)
+        with self.assertLogs(LOGGER, "WARNING") as logs, self.assertRaises(Unfaithful):
+            hosts.train(12, fraction=1)
+        self.assertIn("Context.state of round 8, and continues with that of round 10", logs.output[0])
+        with self.assertRaisesRegex(Unfaithful, "after round 8, a ClientApp no longer has") as raised:
+            hosts.train(12, fraction=1)
+        self.assertEqual(hosts.checkpoints, backup)
 
         hosts.accepted = raised.exception.causes
         with self.assertLogs(LOGGER, "WARNING") as logs:
             hosts.train(12, fraction=1)
         self.assertEqual(len(logs.output), 5)
-        self.assertIn("Context.state of round 8, and continues with that of round 10", logs.output[0])
 
     def test_a_damaged_state_is_reported(self) -> None:
         hosts = Retaining(self.folder)
