@@ -184,6 +184,20 @@ class StateTest(StopTest):
     def test_an_unknown_client_that_exists_before_the_training_resumes_unattended(self) -> None:
         self.assert_resumes(with_hook(lambda own: own.client.add(1), client=self.library.Thing))
 
+    def test_a_value_that_is_held_only_during_a_round_resumes_unattended(self) -> None:
+        thing = self.library.Thing
+
+        class Pending(FedAvg):
+            def configure_train(self, *arguments: Any) -> Any:
+                self.pending = [thing()]
+                return super().configure_train(*arguments)
+
+            def aggregate_train(self, *arguments: Any) -> Any:
+                self.pending.clear()
+                return super().aggregate_train(*arguments)
+
+        self.assert_resumes(lambda grid, _: value_of(Pending().start(grid, small(), 6).arrays))
+
     def test_state_next_to_a_logger_is_restored(self) -> None:
         self.assert_resumes(with_hook(lambda own: own.diaries[0].note(), diaries=lambda: [Diary()]))
 

@@ -116,6 +116,8 @@ class Recorder:
         self._last_node_ids: tuple[Key, list[int]] | None = None
         self._sampling_seed: bytes | None = None
         self._warned: set[str] = set()
+        # The values that skipped calls have changed since the last checkpoint, and that could not be packed then.
+        self._lost: list[tuple[Tracker, str, str]] = []
         # What the next checkpoint stores besides the state: models, and the changes that calls have made.
         self._unstored: dict[str, Any] = {}
         run = self._read_run(storage)
@@ -658,9 +660,10 @@ class Recorder:
                     # Only here can the app use arrays long before the next checkpoint has them.
                     packed, lost = tracker.pack_changes(old, packer, with_arrays=name == "aggregate_evaluate")
                     changes.append(packed)
-                    self._rebuilt.note_unstored(() if is_skipped else lost)
-                    for place in lost if is_skipped else ():
-                        self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
+                    if is_skipped:
+                        self._lost += ((tracker, place, method) for place in lost)
+                    else:
+                        self._rebuilt.note_unstored(lost)
                 if any(changes) and name != "aggregate_train" and self._round:
                     # Copy the arrays now, because later calls may change them in place.
                     self._unstored[f"changes of {key}"] = [
@@ -669,6 +672,12 @@ class Recorder:
                     ]
 
     def _checkpoint(self, key: Key, model: Any) -> None:
+        # What a strategy holds only during a round, as Flower's privacy wrappers do, is not needed afterwards.
+        for tracker, place, method in self._lost:
+            if tracker.is_unstorable(place):
+                self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
+        self._lost = []
+
         packer = StatePacker()
         packer.pack(model, "")
         files: Files = {MODEL: packer.take_file()}

@@ -356,6 +356,16 @@ class Tracker:
                     )
         return state, lost
 
+    def is_unstorable(self, name: str) -> bool:
+        """Return whether the value that `pack_changes()` has named as lost still cannot be packed."""
+        for namespace, mapping in self._namespaces.items():
+            if name.startswith(f"{namespace}.") and (key := name[len(namespace) + 1 :]) in mapping:
+                try:
+                    StatePacker().pack(mapping[key], "")
+                except (TypeError, RecursionError):
+                    return True
+        return False
+
     def _pack_value(
         self, namespace: str, key: str, value: Any, packer: StatePacker, name: str, is_final: bool = True
     ) -> Json:
