@@ -28,7 +28,9 @@ def describe(callbacks: list[Any], is_last: bool) -> tuple[dict[str, Path], dict
             best += [callback.best_model_path, *(callback.best_k_models if callback.save_top_k > 0 else ())]
     names = {path: f"{FOLDER}/{index}.ckpt" for index, path in enumerate(dict.fromkeys(filter(os.path.isfile, best)))}
 
-    stamps = {path: _stamp(path) for callback in callbacks for path in _paths_in(callback.state_dict())}
+    # A ranked model needs no stamp: it is included, is never deleted, or is missing and may be copied by hand.
+    ranked = {path for callback in callbacks for path in callback.best_k_models}
+    stamps = {path: _stamp(path) for each in callbacks for path in _paths_in(each.state_dict()) if path not in ranked}
     return {name: Path(path) for path, name in names.items()}, {"names": names, "stamps": stamps}
 
 
