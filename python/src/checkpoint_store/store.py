@@ -169,6 +169,13 @@ class Store:
             raise Refused('`checkpoint-store run --every` numbers the rounds itself: use "next", or leave out --every')
         body = files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data
         saved = self._put(round, body, metric, pin)
+        if (path := os.environ.get("CHECKPOINT_STORE_LAST_PUT")) and self._lease is not None and self._lease.inherited:
+            # `run` needs these options for the files that the program writes after its last put.
+            options = {"digest": saved.digest, "is_numbered": round != "next", "exclude": "\n".join(exclude)}
+            with suppress(OSError):
+                Path(path).unlink(missing_ok=True)
+                with open(path, "x", encoding="utf-8") as file:
+                    json.dump(options, file)
         return _info(self._require_lease("put")._flush()) if wait and saved.epoch is None else saved
 
     def wait(self) -> None:
