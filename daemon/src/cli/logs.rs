@@ -12,7 +12,7 @@ use super::print_line;
 use crate::client::{Client, RETRY_TIMEOUT, code_of};
 use crate::http::Code;
 use crate::jobs::{JobName, JobState, JobStatus, LogPart};
-use crate::view::absence_warning;
+use crate::view::{absence_warning, printable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a job must stay failed. A new leader takes a moment to learn of the standbys.
@@ -53,7 +53,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
         // Without the leader, lines could look dropped that are only out of reach.
         if part.is_current || !follow {
             let text: String = part.lines.iter().flat_map(|line| [line, "\n"]).collect();
-            match io::stdout().write_all(text.as_bytes()) {
+            match io::stdout().write_all(printable(&text).as_bytes()) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
                 written => written?,
             }
@@ -64,7 +64,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
             if part.is_current {
                 print_pending(&client.job(job).await?);
             } else {
-                warn("no leader answers, so the newest lines may be missing");
+                eprintln!("warning: no leader answers, so the newest lines may be missing");
             }
             return Ok(());
         }
@@ -72,7 +72,7 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
         match status.filter(|_| part.is_current).map(|status| (status.state, status)) {
             Some((JobState::Finished, status)) => {
                 if let Some(warning) = absence_warning(&status) {
-                    warn(&warning);
+                    eprintln!("warning: {warning}");
                 }
                 return Ok(());
             }
@@ -93,8 +93,4 @@ pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyho
 /// Prints the end of a training program that has disappeared. The log gets it only when the job goes on.
 fn print_pending(status: &JobStatus) {
     status.events.iter().filter(|event| event.version.is_none()).for_each(print_line);
-}
-
-fn warn(text: &str) {
-    let _ = writeln!(io::stderr(), "warning: {text}");
 }

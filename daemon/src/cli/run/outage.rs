@@ -13,9 +13,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than an ordinary election, which needs no explanation.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
-const REMEDY: &str =
-    "Bring those hosts back. If most hosts are lost for good, run `checkpoint-store recover`";
-
 /// Runs forever, and logs an outage whenever its causes change.
 pub(super) async fn explain_outages(client: &Client) -> Infallible {
     let mut logged = None;
@@ -46,11 +43,6 @@ fn explain(status: &Status) -> String {
             lines.push(format!("node {} ({}): {problem}", host.node, host.address));
         }
     }
-
-    // A problem of this host comes with its own remedy.
-    let works_here = status.hosts.iter().any(|host| host.node == status.node && host.problem.is_none());
-    if works_here && status.hosts.iter().any(|host| !host.reachable) {
-        lines.push(REMEDY.into());
-    }
+    lines.extend(status.remedy().map(String::from));
     lines.join("\n  ")
 }
