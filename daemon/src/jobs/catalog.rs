@@ -179,6 +179,9 @@ pub struct Catalog {
     /// Whether the last metric was NaN or infinite.
     #[serde(default, skip_serializing_if = "is_default")]
     has_diverged: bool,
+    /// The round before the first such metric. It is the good one of a job that reports only those.
+    #[serde(default, skip_serializing_if = "is_default")]
+    before_divergence: Option<u64>,
     /// How many failures of training programs `probation` takes into account.
     #[serde(default, skip_serializing_if = "is_default")]
     failures: u64,
@@ -255,6 +258,7 @@ impl Catalog {
             lineage: None,
             bases: Vec::new(),
             has_diverged: false,
+            before_divergence: None,
             failures: 0,
             probation: None,
             checkpoints: Vec::new(),
@@ -298,12 +302,13 @@ impl Catalog {
         let before_failures = self.probation.map(|probation| probation.good_round);
         GoodRounds {
             before_failures: before_failures.filter(|round| Some(*round) < self.newest_round()),
-            last_finite: self.last_finite_round().filter(|_| self.has_diverged),
+            before_divergence: self.last_finite_round().filter(|_| self.has_diverged),
         }
     }
 
     fn last_finite_round(&self) -> Option<u64> {
-        self.checkpoints.iter().find(|stored| stored.metric.is_some()).map(|stored| stored.round)
+        let with_metric = self.checkpoints.iter().find(|stored| stored.metric.is_some());
+        with_metric.map(|stored| stored.round).or(self.before_divergence)
     }
 
     /// Takes into account that the job's training programs have failed `failures` times. A failure needs no write of
@@ -384,6 +389,9 @@ impl Catalog {
                     next.put_unix_s = unix_s;
                     let has_metric = metric.is_some() || earlier_metric.is_some();
                     next.has_diverged = has_diverged || (self.has_diverged && !has_metric);
+                    if next.has_diverged != self.has_diverged {
+                        next.before_divergence = self.newest_round().filter(|_| has_diverged);
+                    }
                     if let Some((earlier, metric)) = earlier_metric
                         && let Ok(position) = next.position(earlier)
                     {
@@ -461,6 +469,7 @@ impl Catalog {
     fn roll_back(&mut self, round: u64) -> Result<(), Error> {
         if self.last_finite_round() >= Some(round) {
             self.has_diverged = false;
+            self.before_divergence = None;
         }
         self.probation.take_if(|probation| probation.good_round > round);
 
@@ -576,7 +585,7 @@ mod tests {
         let metrics = [Some(0.5), Some(0.4), None, None, None, Some(f64::NAN), None, Some(f64::INFINITY)];
         let diverged = metrics.into_iter().fold(with_rounds(0), |catalog, metric| store(&catalog, metric, 0));
         assert_eq!(retained(&diverged), [8, 7, 2]);
-        assert_eq!(diverged.good_rounds().last_finite, Some(2));
+        assert_eq!(diverged.good_rounds().before_divergence, Some(2));
 
         let recovered = store(&diverged, Some(0.3), 0);
         assert_eq!(retained(&recovered), [9, 8]);
@@ -584,6 +593,15 @@ mod tests {
 
         let rolled_back = diverged.apply(Change::Rollback { round: 2 }, Epoch::default()).unwrap();
         assert_eq!(store(&rolled_back, None, 0).good_rounds(), GoodRounds::default());
+    }
+
+    #[test]
+    fn a_job_that_reports_only_that_it_has_diverged_keeps_the_round_before_that() {
+        let diverge = |catalog| (0..4).fold(catalog, |catalog, _| store(&catalog, Some(f64::NAN), 0));
+        let diverged = diverge(with_rounds(3));
+        assert_eq!(retained(&diverged), [7, 6, 3]);
+        assert_eq!(diverged.good_rounds().before_divergence, Some(3));
+        assert_eq!(retained(&diverge(with_rounds(0))), [4, 3]);
     }
 
     #[test]

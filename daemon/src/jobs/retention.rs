@@ -98,8 +98,8 @@ impl RetentionChange {
 pub struct GoodRounds {
     /// The last round from before the training program began to fail, until the job has run well again.
     pub before_failures: Option<u64>,
-    /// The last round with a finite metric, while the later metrics are NaN or infinite.
-    pub last_finite: Option<u64>,
+    /// While the job's metric is NaN or infinite: the last round with a finite one, or else the last from before that.
+    pub before_divergence: Option<u64>,
 }
 
 /// The time from a failure of the training program until the job has run well again.

@@ -31,12 +31,13 @@ pub(super) fn advice(status: &JobStatus) -> Vec<String> {
         )
     });
 
-    let GoodRounds { before_failures, last_finite } = status.good_rounds;
-    let good_rounds = [(before_failures, "from before its failures"), (last_finite, "with a finite metric")];
-    let rollbacks = good_rounds.into_iter().filter_map(|(round, kind)| {
+    let GoodRounds { before_failures, before_divergence } = status.good_rounds;
+    let good_rounds =
+        [(before_failures, "its failures"), (before_divergence, "its metric turned NaN or infinite")];
+    let rollbacks = good_rounds.into_iter().filter_map(|(round, trouble)| {
         let round = round?;
         Some(format!(
-            "round {round} of {job} is the last {kind}: checkpoint-store rollback --job {job} {round}"
+            "round {round} of {job} is the last from before {trouble}: checkpoint-store rollback --job {job} {round}"
         ))
     });
     wait.into_iter().chain(rollbacks).collect()

@@ -413,7 +413,7 @@ class Store:
         """Make the job retain at least the round with the best metric."""
         retention = json.loads(self._transport.request("GET", f"{self._path}/retention"))
         if not retention["best"] or retention["mode"] != mode:
-            self.set_retention(retention["last"], retention["best"] or 1, mode, retention.get("every_round", False))
+            self.set_retention(best=retention["best"] or 1, mode=mode)
 
     def _is_under_every(self) -> bool:
         return self._lease is not None and self._lease.inherited and os.environ.get("CHECKPOINT_STORE_EVERY") == "1"

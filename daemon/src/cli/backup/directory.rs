@@ -33,7 +33,7 @@ use crate::client::Download;
 use crate::durable::{self, IfExists, TEMPORARY_PREFIX};
 use crate::folder::{OWN_FILES, Source, part_path, staging_in, write_parts};
 use crate::http::CheckpointInfo;
-use crate::jobs::{Identity, JobName, JobState, Retention};
+use crate::jobs::{GoodRounds, Identity, JobName, JobState, Retention};
 
 const MANIFEST: &str = "backup.json";
 const JOBS: &str = "jobs";
@@ -112,9 +112,8 @@ pub(super) struct Job {
     pub(super) identity: Identity,
     pub(super) state: JobState,
     pub(super) retention: Retention,
-    /// The round that the job keeps from before its failures.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) good_round: Option<u64>,
+    #[serde(default)]
+    pub(super) good_rounds: GoodRounds,
     /// Newest first.
     pub(super) checkpoints: Vec<Checkpoint>,
 }

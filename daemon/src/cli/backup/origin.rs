@@ -132,7 +132,7 @@ impl Origin {
                 let status = statuses(client).await?.remove(job);
                 Job {
                     state: status.as_ref().map_or(JobState::Waiting, JobStatus::lasting_state),
-                    good_round: status.and_then(|status| status.good_rounds.before_failures),
+                    good_rounds: status.map(|status| status.good_rounds).unwrap_or_default(),
                     retention: client.retrying(RETRY_TIMEOUT).get(&path).await?,
                     checkpoints: checkpoints(client, job).await?,
                     // Read last, so that the rounds of a job that has just started anew never pass for the old job's.
@@ -145,7 +145,7 @@ impl Origin {
                 Job {
                     identity: Identity { lineage: catalog.and_then(|catalog| catalog.lineage), token },
                     state,
-                    good_round: catalog.and_then(|catalog| catalog.good_rounds().before_failures),
+                    good_rounds: catalog.map(Catalog::good_rounds).unwrap_or_default(),
                     retention: catalog.map(|catalog| catalog.retention).unwrap_or_default(),
                     checkpoints: catalog
                         .into_iter()

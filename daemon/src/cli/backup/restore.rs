@@ -16,7 +16,7 @@ use crate::cli::paths::own_path;
 use crate::cli::{Connection, print_line, progress_bar};
 use crate::client::{Client, RETRY_TIMEOUT};
 use crate::http::CheckpointInfo;
-use crate::jobs::{Identity, JobName, JobState, MAX_RETAINED, PutOptions};
+use crate::jobs::{GoodRounds, Identity, JobName, JobState, MAX_RETAINED, PutOptions};
 use crate::view::list;
 
 #[derive(Debug, Args)]
@@ -225,9 +225,11 @@ async fn restore(
     call(Method::PUT, "identity", json!(job.identity)).await?;
     call(Method::PUT, "retention", json!(job.retention)).await?;
 
-    // The new cluster knows of no failures, so only a pin keeps the round from before them.
+    // The new cluster does not know what went wrong, so only pins keep the job's good rounds.
+    let GoodRounds { before_failures, before_divergence } = job.good_rounds;
     let pins = job.checkpoints.iter().filter(|checkpoint| checkpoint.pinned).count();
-    let good_round = job.good_round.filter(|_| pins < MAX_RETAINED);
+    let good_rounds = [before_failures, before_divergence].into_iter().flatten();
+    let good_rounds: Vec<u64> = good_rounds.take(MAX_RETAINED.saturating_sub(pins)).collect();
 
     // Oldest first, because rounds only increase.
     for checkpoint in job.checkpoints.iter().rev().filter(|checkpoint| Some(checkpoint.round) >= newest) {
@@ -238,7 +240,7 @@ async fn restore(
             let options = PutOptions { round: Some(round), metric, ..PutOptions::default() };
             client.retrying(RETRY_TIMEOUT).put(name, source.clone(), options, &bar).await?;
         }
-        if pinned || good_round == Some(round) {
+        if pinned || good_rounds.contains(&round) {
             call(Method::PUT, &format!("checkpoints/{round}/pin"), Value::Null).await?;
         }
     }
