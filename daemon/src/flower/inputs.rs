@@ -21,7 +21,7 @@ use super::machines::Presences;
 use super::name_of;
 use super::protocol::{Presence, Request};
 use crate::Error;
-use crate::jobs::{JobName, Jobs};
+use crate::jobs::Consent;
 
 /// How long a machine may take to list its files. Those of the other machines are not recorded meanwhile.
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,16 +36,6 @@ pub(crate) struct Inputs {
     machines: BTreeMap<u64, Fingerprints>,
     #[serde(default)]
     consent: Consent,
-}
-
-/// What a person has accepted with `resume --accept-changes`. That covers only the causes of a wrong result for which
-/// the job had stopped, so nobody accepts one that they were not shown.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Consent {
-    /// Whether the next ServerApp may have another run config and other files.
-    allows_changes: bool,
-    awaited_causes: BTreeSet<String>,
-    accepted_causes: BTreeSet<String>,
 }
 
 impl Inputs {
@@ -100,32 +90,19 @@ fn changed(old: &Fingerprints, new: &Fingerprints, selects: impl Fn(&str) -> boo
 
 /// Returns what the job was started with, if that is known.
 pub(super) async fn read(host: &Host) -> Result<Option<Inputs>, Error> {
-    read_of(&host.jobs, host.app.job()).await
+    Ok(host.jobs.inputs(host.app.job()).await?.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-async fn read_of(jobs: &Jobs, job: &JobName) -> Result<Option<Inputs>, Error> {
-    Ok(jobs.inputs(job).await?.and_then(|json| serde_json::from_slice(&json).ok()))
-}
-
-async fn write(jobs: &Jobs, job: &JobName, token: Option<u64>, inputs: &Inputs) -> Result<(), Error> {
+async fn write(host: &Host, token: u64, inputs: &Inputs) -> Result<(), Error> {
     let Ok(json) = serde_json::to_vec(inputs) else { unreachable!("plain data encodes") };
-    jobs.record_inputs(job, token, &json).await
+    host.jobs.record_inputs(host.app.job(), Some(token), &json).await
 }
 
-/// Lets a job that is not running resume with other inputs, and despite the causes for which it has stopped.
-pub(crate) async fn accept_changes(jobs: &Jobs, job: &JobName) -> Result<(), Error> {
-    let Some(mut inputs) = read_of(jobs, job).await? else { return Ok(()) };
-    let consent = &mut inputs.consent;
-    consent.allows_changes = true;
-    consent.accepted_causes.append(&mut consent.awaited_causes);
-    write(jobs, job, None, &inputs).await
-}
-
-/// Records the `causes` for which the job stops, so that [`accept_changes`] covers them.
+/// Records the `causes` for which the job stops, so that a person's [`Consent`] covers them.
 pub(super) async fn await_consent(host: &Host, token: u64, causes: &BTreeSet<String>) -> Result<(), Error> {
     let Some(mut inputs) = read(host).await? else { return Ok(()) };
     inputs.consent.awaited_causes.clone_from(causes);
-    write(&host.jobs, host.app.job(), Some(token), &inputs).await
+    write(host, token, &inputs).await
 }
 
 /// Says why this host must not resume the job without the user's consent.
@@ -149,7 +126,7 @@ pub(super) async fn admit(host: &Host, token: u64, resumes: bool) -> Result<Resu
         }
         inputs.consent.accepted_causes = earlier.consent.accepted_causes;
     }
-    write(&host.jobs, host.app.job(), Some(token), &inputs).await.map(|()| Ok(inputs))
+    write(host, token, &inputs).await.map(|()| Ok(inputs))
 }
 
 /// Asks each machine for its files when it joins. Records those of a new machine, and warns of changes.
@@ -185,7 +162,7 @@ pub(super) async fn compare_machines(
                     is_unsaved |= inputs.add(node, &files);
                 }
                 if is_unsaved && answers.is_empty() {
-                    is_unsaved = write(&host.jobs, host.app.job(), Some(token), &inputs).await.is_err();
+                    is_unsaved = write(host, token, &inputs).await.is_err();
                 }
             }
             else => std::future::pending().await,

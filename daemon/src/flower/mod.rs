@@ -63,7 +63,7 @@ pub use self::app::{App, Environment, Options};
 pub use self::config::RunConfig;
 pub use self::gate::Gate;
 use self::host::Host;
-pub(crate) use self::inputs::{Inputs, accept_changes};
+pub(crate) use self::inputs::Inputs;
 pub(crate) use self::omit::{Reason, WORK_DIR};
 pub use self::package::check_bundle;
 use self::process::{Process, Role};

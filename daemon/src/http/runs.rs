@@ -91,6 +91,6 @@ async fn inputs(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<
 /// unfaithful replay for which it has stopped.
 #[utoipa::path(delete, path = "/v1/jobs/{job}/inputs", params(OfJob), responses((status = 204)))]
 async fn accept_changes(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<StatusCode, Problem> {
-    crate::flower::accept_changes(&jobs, &job).await?;
+    jobs.accept_changes(&job).await?;
     Ok(StatusCode::NO_CONTENT)
 }

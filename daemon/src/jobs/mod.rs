@@ -15,18 +15,19 @@
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's saves and puts           backlog    its saves that are not replicated yet
 //!   deferred  keeps those saves on disk                 drain      when a stopping daemon may exit
-//!   expiry    when the lease of a silent host passes on  reports    what hosts have said about their claims
+//!   expiry    when a silent host loses its lease        reports    what hosts have said about their claims
 //!   lagging   tells all hosts of unreplicated saves     events     who ran a job, and why that ended
-//!   retention which checkpoints a job keeps             reads      finding and reading them
+//!   reads     finds and reads checkpoints               retention  which ones a job keeps
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
-//!   replay    frees what a finished job no longer needs
+//!   replay    frees what a finished job has kept        consent    what a person has accepted
 //! ```
 
 mod backlog;
 mod catalog;
 mod claims;
+mod consent;
 mod copies;
 mod deferred;
 mod drain;
@@ -78,6 +79,7 @@ pub use self::catalog::{BASE_FILE, Catalog, Change, Content, MAX_ROUND, PutOptio
 use self::claims::LocalClaims;
 pub(crate) use self::claims::NO_PROGRESS;
 pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
+pub(crate) use self::consent::Consent;
 use self::copies::Census;
 pub use self::copies::Copies;
 pub(crate) use self::deferred::surviving_catalogs;

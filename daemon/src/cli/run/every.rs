@@ -9,9 +9,11 @@ use tokio::time::{Instant, sleep};
 use super::Runner;
 use super::pace::{Exit, MAX_UNREST, Pace};
 use super::pauses::SHORT_REST;
-use super::watch::PAUSES_PER_LISTING;
 use crate::cli::checkpoints::report_failed_put;
 use crate::folder::{Changed, Listing, Source};
+
+/// A large folder is listed less often, so that this takes at most one in this many seconds.
+pub(super) const PAUSES_PER_LISTING: u32 = 10;
 
 /// The saves during one run of the command.
 pub(super) struct Every<'a> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::every::Every;
+use super::every::{Every, PAUSES_PER_LISTING};
 use super::{Runner, log};
 use crate::folder::{ChangeKind, Exclude, Listing, walk};
 use crate::jobs::JobStatus;
@@ -17,9 +17,6 @@ use crate::jobs::JobStatus;
 /// Without `--every`, the folder is checked at this interval, and so many changes without a save cause a warning.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SUSPICIOUS_CHANGES: u32 = 4;
-
-/// A large folder is listed less often, so that this takes at most one in this many seconds.
-pub(super) const PAUSES_PER_LISTING: u32 = 10;
 
 /// The folder during one run of the command.
 pub(super) struct Watch<'a> {
