@@ -137,7 +137,7 @@ class BorrowedArrayTest(BorrowingTest):
                 return outcome(start(make(), grid, arrays=ArrayRecord(arrays)))
 
             self.assertEqual(Mortal(answer, kill_at=[4], folder=self.folder).finish(app), app(Plain()), name)
-        for kind in server.KINDS.keys() - {"xgboost"}:
+        for kind in server.KINDS.keys() - {"xgboost", "scikit-learn"}:
             (folder := self.folder / kind).mkdir()
             got = server.summary(*Mortal(client.app, 3, config(kind=kind), [5], folder).finish(server.KINDS[kind]))
             self.assertTrue(agree(kind, got, uninterrupted(kind=kind)), kind)

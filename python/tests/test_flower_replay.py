@@ -545,19 +545,21 @@ class MemoryTest(BorrowingTest):
     def test_a_replay_takes_no_more_memory_than_a_round(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             def evaluate(server_round: int, arrays: ArrayRecord) -> None:
-                peaks.append(tracemalloc.get_traced_memory()[1])
+                # A list would get its stored items back after the replay.
+                logging.getLogger("peaks").info(tracemalloc.get_traced_memory()[1])
                 tracemalloc.reset_peak()
 
             FedAvg(fraction_evaluate=0).start(grid, large_model(), 6, evaluate_fn=evaluate)
 
         hosts = Loopback(add_one, 2, {}, self.folder)
-        peaks = list[int]()
+        logs = self.enterContext(self.assertLogs("peaks"))
         self.enterContext(patch("gc.collect", COLLECT))
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
         for _ in range(2):
             COLLECT()
             hosts.run(app)
+        peaks = [record.msg for record in logs.records]
         self.assertLessEqual(max(peaks[8:]), min(peaks[2:7]), [peak / MODEL_BYTES for peak in peaks])
 
 
