@@ -127,7 +127,7 @@ class FailureTest(unittest.TestCase):
     def test_rounds_in_which_every_client_keeps_raising_are_not_stored(self) -> None:
         with Hosts(1, run_config="nodes=1 fault='raise'") as hosts:
             hosts.wait_for("giving up .* no client has returned a result in rounds 2 to 4: node 1: ValueError: no data")
-            self.assertEqual(hosts.log().count("Traceback"), 3)
+            self.assertEqual(hosts.log().count("Traceback"), 1)
             self.assertEqual(hosts.rounds("kinds"), [1])
 
     def test_a_client_that_crashes_once_loses_nothing(self) -> None:

@@ -136,13 +136,10 @@ fn a_download_that_is_cut_short_or_leaves_its_folder_writes_nothing() {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let head = "HTTP/1.1 200 OK\r\ncheckpoint-round: 1\r\ncontent-type: application/x-tar";
-                // The second request asks for the cluster's status.
-                for _ in 0..2 {
-                    let (mut client, _) = listener.accept().unwrap();
-                    assert!(client.read(&mut [0; 4096]).unwrap() > 0);
-                    let head = format!("{head}\r\ncontent-length: {}\r\n\r\n", body.len());
-                    client.write_all(&[head.as_bytes(), body].concat()).unwrap();
-                }
+                let (mut client, _) = listener.accept().unwrap();
+                assert!(client.read(&mut [0; 4096]).unwrap() > 0);
+                let head = format!("{head}\r\ncontent-length: {}\r\n\r\n", body.len());
+                client.write_all(&[head.as_bytes(), body].concat()).unwrap();
             });
             hosts.exits(1, "checkpoint-store get --job j back", 1, error);
         });

@@ -22,7 +22,7 @@ use crate::hosts::Hosts;
 
 /// A fake Python that reports the app as imported and then does nothing.
 const PYTHON: &str = r#"#!/bin/sh
-echo '[{"type":"ready","protocol":5},[]]' >&0
+echo '[{"type":"ready","protocol":6},[]]' >&0
 exec cat >/dev/null
 "#;
 const PROJECT: &str = r#"

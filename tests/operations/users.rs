@@ -193,7 +193,7 @@ fn checkpoints_are_private_in_folders_that_already_exist() {
 fn no_link_is_followed_in_place_of_a_lock_or_a_file_of_the_store() {
     let mut hosts = Hosts::single();
     let run = "checkpoint-store run --job j --dir ckpt -- true";
-    hosts.ok(1, "echo marker > target; mkdir backup");
+    hosts.ok(1, "echo marker > target; mkdir backup; checkpoint-store put --job other target");
 
     hosts.exits(1, &format!("ln -s target .ckpt.checkpoint-job; {run}"), 2, "is a symbolic link");
     hosts.exits(1, &format!("ln -f target .ckpt.checkpoint-job; {run}"), 2, "is a hard link");
@@ -255,6 +255,7 @@ fn a_remote_place_is_not_taken_for_a_local_folder() {
     }
     assert_eq!(hosts.ok(1, "ls -A"), before);
 
+    hosts.ok(1, "checkpoint-store put --job j cluster.toml");
     hosts.ok(1, "checkpoint-store backup ./at-12:30 && checkpoint-store backup saved/at-12:30");
 }
 
