@@ -30,6 +30,8 @@ from daemon import BINARY, TIMEOUT_S, stop, wait_until
 from flower_hosts import KINDS_APP, Hosts, client, config, get, server
 from test_flower_state import remember
 
+END_OF_LOG = r"checkpoint-store: the ServerApp has finished\n--- [^\n]* UTC: finished on node \d ---\n$"
+
 
 def browse(hosts: Hosts, url: str, *options: str) -> str:
     """Return the page as Chromium has understood it."""
@@ -100,7 +102,7 @@ class WatchTest(unittest.TestCase):
                 rf"started on node {first}.*ROUND 1/4.*ROUND 3/4.*failover from node {first} to.*"
                 r"resumes after round 2.*ROUND 4/4"
             )
-            self.assertRegex(log, rf"(?s){story}.*{hosts.outcome()}\ncheckpoint-store: the ServerApp has finished\n$")
+            self.assertRegex(log, rf"(?s){story}.*{hosts.outcome()}\n{END_OF_LOG}")
             listed = ["online", "online", "offline", "online"]
             wait_until(
                 lambda: re.findall(r"\w+line", hosts.command(others[0], "trainer", "list")) == listed, f"{listed}"
@@ -151,12 +153,7 @@ class WatchTest(unittest.TestCase):
             self.assertEqual(terminal.read_bytes().count(b"chatter\n"), 100_000)
             log = hosts.command(1, "logs", "--job", "noisy")
             self.assertRegex(log, r"--- \d+ lines were dropped")
-            self.assertTrue(
-                log.endswith(
-                    "chatter\nnot UTF-8: \ufffd\n100%\nno newline\ncheckpoint-store: the ServerApp has finished\n"
-                ),
-                log[-200:],
-            )
+            self.assertRegex(log[-400:], f"chatter\nnot UTF-8: \ufffd\n100%\nno newline\n{END_OF_LOG}")
             with self.assertRaisesRegex(HTTPError, "404"):
                 get(f"http://{monitor}/v1/jobs/noisy/log")
 

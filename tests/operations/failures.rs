@@ -16,6 +16,7 @@ save() { echo "$1" > ckpt/model; checkpoint-store put --wait ckpt; }
 save "bad $CHECKPOINT_STORE_LEASE"
 echo "on standard output"
 printf '\033[31mon standard error\n' >&2
+printf 'a long line %0100000d\n' 0
 exit 7
 "#;
 
@@ -26,7 +27,8 @@ fn a_crash_loop_leaves_its_output_and_a_good_round_that_survives_a_backup() {
 
     let log = hosts.ok(1, "checkpoint-store logs --job plates");
     let failure = "UTC: failed on node 1: the command failed (exit status: 7) ---";
-    for line in [failure, "\non standard output\n", "\non standard error\n"] {
+    for line in [failure, "\non standard output\n", "\non standard error\n", "\na long line 00", "00 [...]\n"]
+    {
         assert_eq!(log.matches(line).count(), 3, "{log}");
     }
     let page = hosts.http(1, "GET", "/");
@@ -40,6 +42,12 @@ fn a_crash_loop_leaves_its_output_and_a_good_round_that_survives_a_backup() {
         "checkpoint-store restore ../host1/backup && checkpoint-store get --job plates --round 3 model",
     );
     assert_eq!(hosts.read(2, "model/model"), "good\n");
+    hosts.exits(
+        2,
+        "checkpoint-store rollback --job plates 3 >&- && checkpoint-store logs --job plates",
+        0,
+        "rolled back",
+    );
 
     hosts.ok(1, "touch mended");
     run(&hosts, SAVES_AS_IT_FAILS, "", 0);

@@ -145,6 +145,17 @@ fn files_after_the_last_put_are_stored_and_take_nothing_from_its_round() {
 }
 
 #[test]
+fn the_final_model_of_a_resumed_job_replaces_that_of_its_first_run() {
+    let hosts = Hosts::single();
+    let script =
+        |n| format!("echo {n} > ckpt/step; checkpoint-store put ckpt --round {n}; echo w{n} > ckpt/final.pt");
+    assert_eq!(result_of(&hosts, "", &script(1)), "1 final.pt:w1 step:1");
+
+    hosts.ok(1, "checkpoint-store resume --job j");
+    assert_eq!(result_of(&hosts, "", &script(22)), "22 1 final.pt:w22 step:22");
+}
+
+#[test]
 fn a_program_that_numbers_its_rounds_goes_on_after_its_late_files() {
     let hosts = Hosts::single();
     let script = "round=$((CHECKPOINT_STORE_ROUND + 1)); echo $round > ckpt/step

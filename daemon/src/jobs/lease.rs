@@ -412,9 +412,14 @@ impl Lease {
         (token > self.version()).then(|| Self { amendments: token - self.token, ..self.clone() })
     }
 
-    /// Returns the record that ends the lease for a rollback, or `None` if nothing changes.
+    /// Returns the record that ends the lease for a rollback, or `None` if the job has no record for that event.
     pub(super) fn revoke(&self) -> Option<Self> {
-        (self.status != Status::Free).then(|| self.reopened())
+        match self.status {
+            Status::Free => {
+                self.job.is_some().then(|| Self { amendments: self.amendments + 1, ..self.clone() })
+            }
+            _ => Some(self.reopened()),
+        }
     }
 
     /// Returns the record of a deleted job, or `None` if nothing changes. The tokens keep growing.

@@ -130,7 +130,8 @@ impl Runner {
         let replacing = late.iter().filter(|(path, file)| newest.is_replaced_by(path, file));
         let replacing: BTreeSet<&Path> = replacing.map(|(path, _)| path.as_path()).collect();
         let adds_round = !replacing.is_empty() && !is_numbered;
-        let set_apart = if adds_round { BTreeSet::new() } else { replacing };
+        let mut set_apart = if adds_round { BTreeSet::new() } else { replacing };
+        set_apart.retain(|path| !watch.is_carried_along(newest.info.round, &newest.files[*path]));
 
         let has_all = newest.files.keys().all(|path| self.dir.path.join(path).is_file());
         let staging;

@@ -19,6 +19,8 @@ use tokio::time::timeout;
 use crate::lock;
 
 const TAIL_BYTES: usize = 16 * 1024;
+/// The rest of a longer line is left out, so that it cannot push out its own start and the lines before it.
+const MAX_LINE_BYTES: usize = 2048;
 /// The capacity of a pipe.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// How long the output may stay silent but open once the command's processes have exited. It may have been passed to a
@@ -26,8 +28,33 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
+struct Tail {
+    bytes: VecDeque<u8>,
+    /// The length of the last line so far, with what was left out.
+    line_bytes: usize,
+}
+
+impl Tail {
+    fn push(&mut self, bytes: &[u8]) {
+        let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
+        for piece in bytes.split_inclusive(is_end) {
+            let end = piece.last().copied().filter(is_end);
+            let text = &piece[..piece.len() - usize::from(end.is_some())];
+            let room = MAX_LINE_BYTES.saturating_sub(self.line_bytes);
+            self.bytes.extend(&text[..text.len().min(room)]);
+            if self.line_bytes <= MAX_LINE_BYTES && text.len() > room {
+                self.bytes.extend(b" [...]");
+            }
+            self.bytes.extend(end);
+            self.line_bytes = if end.is_some() { 0 } else { self.line_bytes.saturating_add(text.len()) };
+        }
+        self.bytes.drain(..self.bytes.len().saturating_sub(TAIL_BYTES));
+    }
+}
+
+#[derive(Debug, Default)]
 struct Progress {
-    tail: VecDeque<u8>,
+    tail: Tail,
     /// How many reads are being passed on, or have been.
     begun: u64,
     done: u64,
@@ -78,7 +105,7 @@ impl Output {
                 }
             }
         }
-        String::from_utf8_lossy(lock(&self.progress).tail.make_contiguous()).into_owned()
+        String::from_utf8_lossy(lock(&self.progress).tail.bytes.make_contiguous()).into_owned()
     }
 }
 
@@ -116,8 +143,7 @@ fn copy(mut source: File, mut target: File, progress: &Mutex<Progress>) {
         };
         {
             let Progress { tail, begun, .. } = &mut *lock(progress);
-            tail.extend(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]);
-            tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+            tail.push(bytes);
             *begun += 1;
         }
 

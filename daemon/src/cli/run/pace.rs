@@ -2,8 +2,11 @@
 //!
 //! A save waits for one of the program's longest [pauses](super::pauses). A small file that never pauses, such as a
 //! progress report, is *restless*: it does not hide the pauses of the others, and a save copies it at one instant.
+//!
+//! A quick program's small checkpoint files are restless too. So a save also waits for a long pause of the restless
+//! files, except for those that *chatter*: they change far more often than another restless one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +21,9 @@ const ACTIVITY_GAP: Duration = Duration::from_secs(2);
 const RESTLESS_AFTER: Duration = Duration::from_secs(5);
 /// So many rewrites of a file, or writes of other files meanwhile, show that its activity is more than one write.
 const REPEATS: u32 = 3;
+/// A restless file chatters if it was rewritten this many times as often as another one within [`RHYTHM_WINDOW`].
+const CHATTER_FACTOR: usize = 3;
+const RHYTHM_WINDOW: Duration = Duration::from_secs(10);
 /// Restless files are copied into memory.
 const MAX_RESTLESS_BYTES: u64 = 4 << 20;
 const MAX_RESTLESS_FILES: usize = 32;
@@ -62,11 +68,13 @@ pub(super) enum Exit {
 #[derive(Debug)]
 pub(super) struct Pace {
     every: Duration,
-    /// The pauses of the files that are not restless, and those of all files. Logs count for neither.
+    /// The pauses of the files that are not restless, and those of all that do not chatter. Logs count for neither.
     calm: Pauses,
     all: Pauses,
     activities: BTreeMap<PathBuf, Activity>,
     restless: BTreeSet<PathBuf>,
+    /// When each restless file was recently rewritten.
+    rewrites: BTreeMap<PathBuf, VecDeque<Instant>>,
     /// How often files have begun to change after none had for a while, and when one last began.
     bursts: u32,
     begun_at: Option<Instant>,
@@ -92,6 +100,7 @@ impl Pace {
             all: Pauses::new(Aging::ByTime, every, now),
             activities: BTreeMap::new(),
             restless: BTreeSet::new(),
+            rewrites: BTreeMap::new(),
             bursts: 0,
             begun_at: None,
             started_at: now,
@@ -118,14 +127,25 @@ impl Pace {
 
     /// Records a look at the folder. Its `changes` leave out logs, so `is_same` may be false without any.
     pub(super) fn observe(&mut self, changes: &[Change], is_same: bool, now: Instant) {
+        self.observed_at = now;
+        // The change that makes a file restless still counts, because its pauses among those files are not known yet.
+        let has_calm_change = changes.iter().any(|change| !self.restless.contains(&change.path));
         for change in changes {
             self.track(change, now);
         }
         self.activities.retain(|_, activity| now < activity.changed_at + ACTIVITY_GAP);
 
-        self.calm.observe(changes.iter().any(|change| !self.restless.contains(&change.path)), now);
-        self.all.observe(!changes.is_empty(), now);
-        self.observed_at = now;
+        for times in self.rewrites.values_mut() {
+            times.retain(|time| now < *time + RHYTHM_WINDOW);
+        }
+
+        self.calm.observe(has_calm_change, now);
+        if has_calm_change {
+            // A progress report pauses longest while the checkpoint is written.
+            self.all.interrupt(now);
+        } else {
+            self.all.observe(changes.iter().any(|change| !self.chatters(&change.path)), now);
+        }
         if !changes.is_empty() {
             self.was_left_unfinished = self.has_unfinished_file(REST);
         }
@@ -153,14 +173,25 @@ impl Pace {
         let is_repeated = activity.rewrites > REPEATS || self.bursts >= activity.bursts_before + REPEATS;
         if !is_small(*file_bytes) {
             self.restless.remove(path);
+            self.rewrites.remove(path);
         } else if is_repeated && now >= activity.since + RESTLESS_AFTER {
             self.add_restless(path);
         }
+        if self.restless.contains(path) && *kind != ChangeKind::Grown {
+            self.rewrites.entry(path.clone()).or_default().push_back(now);
+        }
+    }
+
+    /// A file that only grows is no part of a checkpoint whose other files are rewritten.
+    fn chatters(&self, path: &Path) -> bool {
+        let own = self.rewrites.get(path).map_or(0, VecDeque::len);
+        let mut counts = self.rewrites.values().map(VecDeque::len);
+        counts.any(|other| other > 0 && (own == 0 || own > CHATTER_FACTOR * other))
     }
 
     fn add_restless(&mut self, path: &Path) {
-        if self.restless.len() < MAX_RESTLESS_FILES {
-            self.restless.insert(path.into());
+        if self.restless.len() < MAX_RESTLESS_FILES && self.restless.insert(path.into()) {
+            self.calm.lose_file(self.observed_at);
         }
     }
 

@@ -35,6 +35,7 @@ struct Pause {
     length: Duration,
     /// The value of [`Pauses::age`] at which it stops being expected.
     expires: Duration,
+    begun_at: Instant,
 }
 
 #[derive(Debug)]
@@ -51,6 +52,7 @@ pub(super) struct Pauses {
     start: Option<Pause>,
     /// Oldest first.
     past: VecDeque<Pause>,
+    lost_file_at: Option<Instant>,
 }
 
 /// Returns the length from which a pause is of the same kind as the `longest`.
@@ -70,11 +72,25 @@ impl Pauses {
             age: zero,
             start: None,
             past: VecDeque::new(),
+            lost_file_at: None,
         }
     }
 
     fn max_rest(&self) -> Duration {
         self.every.max(MAX_REST)
+    }
+
+    /// Records that a file is no longer observed. What were long pauses with it may be short ones without it.
+    pub(super) fn lose_file(&mut self, now: Instant) {
+        self.lost_file_at = Some(now);
+    }
+
+    /// Records a change that ends a pause of a kind which no save should wait for.
+    pub(super) fn interrupt(&mut self, now: Instant) {
+        let changed_after = self.changed_at + self.rest;
+        self.rest = Duration::ZERO;
+        self.observe(true, now);
+        self.changed_after = changed_after;
     }
 
     pub(super) fn observe(&mut self, has_changed: bool, now: Instant) {
@@ -85,7 +101,7 @@ impl Pauses {
         }
 
         self.changed_after = self.changed_at + self.rest;
-        self.changed_at = now;
+        let begun_at = std::mem::replace(&mut self.changed_at, now);
         let length = std::mem::take(&mut self.rest);
         let (aged, min_memory) = match self.aging {
             Aging::ByPauses => (length, LONG_MEMORY),
@@ -95,10 +111,10 @@ impl Pauses {
 
         if self.start.is_none() {
             let length = length.clamp(MIN_START, MAX_START.max(self.every));
-            self.start = Some(Pause { length, expires: self.age + length.max(SHORT_MEMORY) });
+            self.start = Some(Pause { length, expires: self.age + length.max(SHORT_MEMORY), begun_at });
         } else if length >= SHORT_REST {
             let memory = min_memory.max(2 * length.min(self.max_rest()));
-            self.past.push_back(Pause { length, expires: self.age + memory });
+            self.past.push_back(Pause { length, expires: self.age + memory, begun_at });
             self.past.drain(..self.past.len().saturating_sub(MAX_PAUSES));
         }
     }
@@ -110,7 +126,8 @@ impl Pauses {
         let limit = long.min(self.max_rest());
 
         // Between two long pauses lies a whole checkpoint, which has shown how long the short ones are.
-        let lengths = || self.past.iter().map(|pause| pause.length);
+        let is_current = |pause: &&Pause| Some(pause.begun_at) > self.lost_file_at;
+        let lengths = || self.past.iter().filter(is_current).map(|pause| pause.length);
         if lengths().filter(|length| *length >= long).nth(1).is_none() {
             return limit;
         }

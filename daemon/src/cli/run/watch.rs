@@ -5,24 +5,29 @@ use std::convert::Infallible;
 use std::fs::Metadata;
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep};
 
 use super::every::{Every, PAUSES_PER_LISTING};
 use super::{Runner, log};
 use crate::folder::{ChangeKind, Exclude, Listing, walk};
+use crate::http::FileInfo;
 use crate::jobs::JobStatus;
 
 /// Without `--every`, the folder is checked at this interval, and so many changes without a save cause a warning.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SUSPICIOUS_CHANGES: u32 = 4;
 
+/// The clock that stamps files advances only with the kernel's tick.
+const FILE_CLOCK_LAG: Duration = Duration::from_millis(10);
+
 /// The folder during one run of the command.
 pub(super) struct Watch<'a> {
     runner: &'a Runner,
     restored_round: Option<u64>,
     restored: Listing,
+    started: SystemTime,
     pub(super) every: Option<Every<'a>>,
 }
 
@@ -30,7 +35,8 @@ impl<'a> Watch<'a> {
     /// Call this after the restore, and before the command starts.
     pub(super) fn new(runner: &'a Runner, token: u64, restored_round: Option<u64>) -> Self {
         let restored = Listing::of(&runner.dir.path, &runner.dir.exclude).unwrap_or_default();
-        Self { runner, restored_round, every: Every::new(runner, token, &restored), restored }
+        let every = Every::new(runner, token, &restored);
+        Self { runner, restored_round, restored, started: SystemTime::now(), every }
     }
 
     pub(super) async fn run(&self) -> Infallible {
@@ -53,6 +59,13 @@ impl<'a> Watch<'a> {
         let entries = if root.exists() { walk(root, &|path| !exclude.matches(path))? } else { Vec::new() };
         let files = entries.into_iter().filter(|(_, entry)| entry.is_file() || entry.is_symlink());
         Ok(files.filter(|(path, file)| !self.restored.has(path, file)).collect())
+    }
+
+    /// Returns whether `file` of `round` is only carried along from an earlier run, like that run's final model.
+    pub(super) fn is_carried_along(&self, round: u64, file: &FileInfo) -> bool {
+        let modified = file.modified_ns.map(|time| SystemTime::UNIX_EPOCH + Duration::from_nanos(time));
+        self.restored_round.is_some_and(|restored| restored < round)
+            && modified.is_some_and(|modified| modified + FILE_CLOCK_LAG < self.started)
     }
 
     /// An unreadable folder looks empty. The attempt to save it then finds out why.

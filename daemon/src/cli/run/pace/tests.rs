@@ -162,6 +162,36 @@ fn a_busy_file_neither_prevents_saves_nor_hides_the_pauses() {
 }
 
 #[test]
+fn the_small_files_of_a_quick_program_are_saved_together_with_or_without_a_progress_report() {
+    for training in [12, 15, 17, 20, 30, 100] {
+        for (write, gap, progress_period) in
+            [(1, 3, 1), (1, 3, 2), (1, 5, 2), (1, 3, 0), (3, 3, 0), (3, 3, 2)]
+        {
+            let mut looks = Vec::new();
+            for epoch in 0..40 {
+                let mut idle = vec![Look { changes: Vec::new(), epoch: Some(epoch) }; training];
+                if progress_period > 0 {
+                    add_busy_file(&mut idle, ChangeKind::Written, progress_period);
+                }
+                looks.extend(idle);
+
+                let kind = |piece| if piece == 0 { ChangeKind::Written } else { ChangeKind::Grown };
+                let written = |path, kind| Look { changes: vec![change(path, kind, 10)], epoch: None };
+                looks.extend((0..write).map(|piece| written("model", kind(piece))));
+                looks.extend(vec![Look::default(); gap]);
+                looks.push(written("optimizer", ChangeKind::Written));
+            }
+
+            let run = Run::of(&looks, 10, 1);
+            let case = format!("{training}, {write}, {gap}, {progress_period}: {:?}", run.saves);
+            let cycle = looks.len() as u32 / 40;
+            assert!(run.saves.iter().all(|(at, epoch)| epoch.is_some() || *at <= 2 * cycle), "{case}");
+            assert!(run.longest_wait(looks.len()) <= 250 + cycle, "{case}");
+        }
+    }
+}
+
+#[test]
 fn a_slow_read_still_fits_into_the_longest_pause() {
     for seed in SEEDS {
         let (program, looks, _) = draw(seed, 12);
