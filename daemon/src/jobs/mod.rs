@@ -483,7 +483,7 @@ impl Jobs {
                 let least = guarantees.replicas.unwrap_or(guarantees.quorum);
                 reply(copies::count(&self.node, &*leader()?, least as usize).await?)
             }
-            Request::List => reply(leader()?.current_list().await?),
+            Request::List => reply(leader()?.list().await?),
             Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
             Request::Change { job, token, change } => {
                 match leader()?.change(from, &job, token, change).await {

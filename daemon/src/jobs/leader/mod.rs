@@ -161,13 +161,6 @@ impl Leader {
         Ok(all)
     }
 
-    /// Like [`list`](Self::list), but fails if another leader may have changed a catalog.
-    pub(super) async fn current_list(&self) -> Result<Vec<Catalog>, Error> {
-        let all = self.list().await?;
-        self.node.store.confirm(self.epoch, Confirmation::Index).await?;
-        Ok(all)
-    }
-
     /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name.
     pub(super) async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
         let catalogs = self.list().await?;
