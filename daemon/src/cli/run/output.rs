@@ -27,34 +27,34 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// service that outlives them.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The unfinished line of one stream. It is held back, so that the other stream cannot get into the middle of it.
 #[derive(Debug, Default)]
-struct Tail {
-    bytes: VecDeque<u8>,
-    /// The length of the last line so far, with what was left out.
-    line_bytes: usize,
-}
+struct Line(Vec<u8>);
 
-impl Tail {
-    fn push(&mut self, bytes: &[u8]) {
+impl Line {
+    /// Adds `bytes`, and moves the lines that they complete to `tail`.
+    fn push(&mut self, bytes: &[u8], tail: &mut VecDeque<u8>) {
         let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
         for piece in bytes.split_inclusive(is_end) {
             let end = piece.last().copied().filter(is_end);
             let text = &piece[..piece.len() - usize::from(end.is_some())];
-            let room = MAX_LINE_BYTES.saturating_sub(self.line_bytes);
-            self.bytes.extend(&text[..text.len().min(room)]);
-            if self.line_bytes <= MAX_LINE_BYTES && text.len() > room {
-                self.bytes.extend(b" [...]");
+            if let Some(room) = MAX_LINE_BYTES.checked_sub(self.0.len()) {
+                self.0.extend(&text[..text.len().min(room)]);
+                if text.len() > room {
+                    self.0.extend(b" [...]");
+                }
             }
-            self.bytes.extend(end);
-            self.line_bytes = if end.is_some() { 0 } else { self.line_bytes.saturating_add(text.len()) };
+            if end.is_some() {
+                tail.extend(self.0.drain(..).chain(end));
+            }
         }
-        self.bytes.drain(..self.bytes.len().saturating_sub(TAIL_BYTES));
+        tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
     }
 }
 
 #[derive(Debug, Default)]
 struct Progress {
-    tail: Tail,
+    tail: VecDeque<u8>,
     /// How many reads are being passed on, or have been.
     begun: u64,
     done: u64,
@@ -105,7 +105,7 @@ impl Output {
                 }
             }
         }
-        String::from_utf8_lossy(lock(&self.progress).tail.bytes.make_contiguous()).into_owned()
+        String::from_utf8_lossy(lock(&self.progress).tail.make_contiguous()).into_owned()
     }
 }
 
@@ -134,16 +134,17 @@ fn terminal_like(terminal: &File) -> io::Result<(OwnedFd, OwnedFd)> {
 fn copy(mut source: File, mut target: File, progress: &Mutex<Progress>) {
     let is_terminal = target.is_terminal();
     let mut buffer = vec![0; BUFFER_BYTES];
+    let mut line = Line::default();
     loop {
         let bytes = match source.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             // A pseudoterminal ends with an error.
-            Ok(0) | Err(_) => return,
+            Ok(0) | Err(_) => break,
             Ok(length) => &buffer[..length],
         };
         {
             let Progress { tail, begun, .. } = &mut *lock(progress);
-            tail.push(bytes);
+            line.push(bytes, tail);
             *begun += 1;
         }
 
@@ -153,5 +154,9 @@ fn copy(mut source: File, mut target: File, progress: &Mutex<Progress>) {
             let _ = termios::tcgetwinsize(&target).and_then(|size| termios::tcsetwinsize(&source, size));
         }
         lock(progress).done += 1;
+    }
+
+    if !line.0.is_empty() {
+        line.push(b"\n", &mut lock(progress).tail);
     }
 }
