@@ -4,8 +4,8 @@
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
 //!                preflight    trust: what recorded results may name
 //!   report       recorded files to rankings, pages and figures
-//!   runner       the controller, and the placement of nodes
-//!   runtime      nodes, packet capture, load generators, the simulator
+//!   controller   starts and places the nodes, injects faults, records the results
+//!   node         nodes, packet capture, load generators, the simulator
 //!   schema       plans, rows, quantities, statistics
 //! ```
 //!
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
     replication::support::supervisor::silence_supervised_panics();
     // The trainers of a Flower run are daemons, which the controller starts from this executable.
     #[cfg(feature = "flower")]
-    if std::env::args_os().next().is_some_and(|name| name == runner::workload::flower::DAEMON_NAME) {
+    if std::env::args_os().next().is_some_and(|name| name == controller::workload::flower::DAEMON_NAME) {
         configure_allocator_for_node();
         return checkpoint_store::cli::Cli::parse().run();
     }

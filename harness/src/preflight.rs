@@ -6,14 +6,14 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use runner::data;
-use runner::host::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
-use runner::host::machine::Machine;
-use runner::place::netns::{Namespace, network};
-use runner::store::{disk, volume};
-use runner::workload::kv::run as service;
-use runtime::capture::CaptureError;
-use runtime::namespace::enter_user_namespace;
+use controller::data;
+use controller::host::capability::{self, NET_ADMIN, NET_RAW, SYS_ADMIN, capture_remedy};
+use controller::host::machine::Machine;
+use controller::place::netns::{Namespace, network};
+use controller::store::{disk, volume};
+use controller::workload::kv::run as service;
+use node::capture::CaptureError;
+use node::namespace::enter_user_namespace;
 use rustix::fs::{Access, access};
 use schema::exit::Usage;
 use schema::plan::workload::flower::{Flower, FlowerApp};
@@ -31,7 +31,7 @@ const MODEL_COPIES_PER_NODE: u64 = 5;
 /// Returns the first problem, with the option concerned and a remedy.
 pub fn check(trial: &Trial) -> Result<(), Usage> {
     if !cfg!(feature = "flower") && matches!(trial.plan.workload, WorkloadPlan::Flower(_)) {
-        return Err(runtime::workload::without_flower());
+        return Err(node::workload::without_flower());
     }
     let here = !trial.plan.placement.is_remote();
     if let Some(job) = trial.plan.job().filter(|_| here) {

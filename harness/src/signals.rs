@@ -1,7 +1,7 @@
 //! The controller's runtime, and the signals that stop it.
 
 use anyhow::Context as _;
-use runner::run::Stop;
+use controller::run::Stop;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 

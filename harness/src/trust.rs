@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use controller::store::disk::STORE;
+use controller::store::resume::Earlier;
 use replication::Backend;
-use runner::store::disk::STORE;
-use runner::store::resume::Earlier;
 use schema::exit::Usage;
 use schema::experiment::{Definition, values_of};
 use schema::fault::replay;

@@ -9,12 +9,12 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use controller::place::netns::network::{NODE_INTERFACE, Network};
+use node::capture::sniff::Sniffer;
+use node::capture::{Capture, Count, Direction, Interval, Settings, interfaces};
+use node::offload;
 use pnet_datalink::{Channel, NetworkInterface};
 use replication::NodeId;
-use runner::place::netns::network::{NODE_INTERFACE, Network};
-use runtime::capture::sniff::Sniffer;
-use runtime::capture::{Capture, Count, Direction, Interval, Settings, interfaces};
-use runtime::offload;
 use schema::link::Link;
 use schema::plan::{Member, Plan};
 

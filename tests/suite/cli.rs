@@ -445,7 +445,7 @@ fn the_trainers_of_a_flower_run_can_start_the_daemon_from_this_executable() {
     use std::os::unix::process::CommandExt as _;
     let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
     let output =
-        command.arg0(runner::workload::flower::DAEMON_NAME).args(["serve", "--help"]).output().unwrap();
+        command.arg0(controller::workload::flower::DAEMON_NAME).args(["serve", "--help"]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("--trainer"), "{output:?}");
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use runner::data::shards;
+use controller::data::shards;
 use schema::example;
 use workloads::federated::shard::{self, Pool, ShardId, ShardPlan};
 use workloads::federated::{Partition, Source, Split, write_synthetic};

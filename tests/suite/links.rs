@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use node::link::{Routes, link_spec};
 use replication::NodeId;
 use replication::net::transport::channel::ChannelNetwork;
 use replication::net::transport::{Class, Frame, Handler, IdleTimeouts, Refusal, Transport};
-use runtime::link::{Routes, link_spec};
 use schema::link::{Link, load};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use runtime::process::dependent_command;
+use node::process::dependent_command;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::network;

@@ -79,8 +79,8 @@ fn top_level_modules_have_no_import_cycles() {
     let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (folder, name, used) in [
         ("schema/src", "plan", "fault"),
-        ("runner/src", "run", "progress"),
-        ("runtime/src", "node", "control"),
+        ("controller/src", "run", "progress"),
+        ("node/src", "node", "control"),
         ("report/src", "load", "study"),
         ("src", "cmd", "cli"),
         ("../daemon/src", "cluster", "jobs"),
@@ -114,8 +114,8 @@ fn sibling_files_have_no_import_cycles() {
     assert!(uses_in(&harness.join("src/experiment"), "crate::experiment")["recorder"].contains("tables"));
     for folder in [
         "schema/src",
-        "runtime/src",
-        "runner/src",
+        "node/src",
+        "controller/src",
         "report/src",
         "src",
         "../daemon/src",

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use controller::place::netns::network::Network;
 use replication::NodeId;
-use runner::place::netns::network::Network;
 use rustix::process::{Pid, Signal, kill_process};
 use schema::link::Link;
 use schema::plan::{Member, Plan};

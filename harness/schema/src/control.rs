@@ -1,4 +1,4 @@
-//! The controller's commands to a node. The rest of the control protocol is in the crate `runtime`.
+//! The controller's commands to a node. The rest of the control protocol is in the crate `node`.
 //!
 //! Commands are small or rare, but the code that parses a [`Plan`] is large. Here it is compiled without
 //! optimisation, which shortens the build.

@@ -1,4 +1,4 @@
-//! Data types and file formats shared by the runner, the reports and the command line.
+//! Data types and file formats shared by the controller, the reports and the command line.
 //!
 //! ```text
 //!   plan, fault, link, inventory   the description of a run
@@ -10,7 +10,7 @@
 //! ```
 //!
 //! This crate does not start nodes or execute runs. Release builds do not optimise it, so code whose speed
-//! affects measurements belongs in `runtime`.
+//! affects measurements belongs in `node`.
 
 pub mod control;
 #[cfg(any(test, feature = "example"))]

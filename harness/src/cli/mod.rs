@@ -318,10 +318,10 @@ pub enum DataCommand {
         /// Folder in which to create cifar-10-batches-bin.
         dir: PathBuf,
         /// URL of the archive (http or https).
-        #[arg(long, value_name = "URL", default_value = runner::data::OFFICIAL_URL)]
+        #[arg(long, value_name = "URL", default_value = controller::data::OFFICIAL_URL)]
         url: String,
         /// Expected SHA-256 of the archive, 64 hexadecimal digits.
-        #[arg(long, value_name = "HEX", default_value = runner::data::OFFICIAL_SHA256)]
+        #[arg(long, value_name = "HEX", default_value = controller::data::OFFICIAL_SHA256)]
         sha256: String,
         /// Hide progress; print only errors.
         #[arg(long)]

@@ -2,7 +2,7 @@
 //! talks to the controller over stdin and stdout (see [`agent::run`]) and logs to stderr.
 
 use anyhow::Context as _;
-use runtime::agent;
+use node::agent;
 use schema::exit::Exit;
 
 use super::node::log_to_stderr;

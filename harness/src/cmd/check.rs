@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
+use controller::check::{self, Verdict};
 use external::System;
-use runner::check::{self, Verdict};
 use schema::exit::{Exit, Usage};
 
 use super::print;

@@ -5,9 +5,9 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 
 use comfy_table::{Table, presets};
+use controller::data::shards;
+use controller::data::{self, Download};
 use indicatif::{ProgressBar, ProgressStyle};
-use runner::data::shards;
-use runner::data::{self, Download};
 use schema::exit::Exit;
 use schema::inventory;
 use schema::shell::program;

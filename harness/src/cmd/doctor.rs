@@ -1,9 +1,9 @@
 //! `harness doctor`: finds problems that would keep hosts from running nodes, and suggests fixes.
 
 use comfy_table::{Table, presets};
-use runner::host::doctor::{self, Checked, Finding, Requirements};
-use runner::host::reach::Reach;
-use runner::progress::Progress;
+use controller::host::doctor::{self, Checked, Finding, Requirements};
+use controller::host::reach::Reach;
+use controller::progress::Progress;
 use schema::exit::Exit;
 use schema::units::show_ns;
 use workloads::federated::EngineKind;

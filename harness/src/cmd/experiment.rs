@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use controller::place::netns::Namespace;
+use controller::record::Outcome;
 use report::{Report, Table, load};
-use runner::place::netns::Namespace;
-use runner::record::Outcome;
 use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings, printable};
 use schema::experiment::{DEFINITION, Definition, show_value};
 use schema::shell::program;

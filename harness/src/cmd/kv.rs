@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use controller::workload::kv::record::{Figures, missed_rate, per_second};
+use node::kv::cluster::ClusterAddress;
+use node::kv::load::{ClientCommand, ClientEvent, Clients};
 use replication::net::transport::Transport as _;
 use replication::net::transport::quic::QuicTransport;
-use runner::workload::kv::record::{Figures, missed_rate, per_second};
-use runtime::kv::cluster::ClusterAddress;
-use runtime::kv::load::{ClientCommand, ClientEvent, Clients};
 use rustyline::DefaultEditor;
 use rustyline::error::ReadlineError;
 use schema::exit::{Exit, Usage, print_error};

@@ -1,6 +1,6 @@
 //! `harness leaderboard serve`: runs the leaderboard as a demo, without generated votes.
 
-use runner::workload::kv::leaderboard::haproxy;
+use controller::workload::kv::leaderboard::haproxy;
 use schema::exit::Exit;
 
 use crate::cli::RunArgs;

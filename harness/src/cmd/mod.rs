@@ -16,7 +16,7 @@ mod run;
 mod terminal;
 
 use clap::CommandFactory as _;
-use runner::host::probe;
+use controller::host::probe;
 use schema::exit::Exit;
 
 use crate::cli::{Cli, Command, LeaderboardCommand};

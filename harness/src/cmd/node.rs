@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use runtime::workload;
+use node::workload;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use schema::exit::Exit;
 use tracing_subscriber::filter::Targets;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use controller::record::OwnerGuard;
 use report::{Document, Report, load, publish};
-use runner::record::OwnerGuard;
 use schema::exit::{Exit, Usage, printable};
 use schema::files;
 

@@ -3,13 +3,13 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
-use runner::progress::Progress;
-use runner::record::{Outcome, OwnerGuard};
-use runner::run::Setup;
-use runner::store::resume::Earlier;
-use runner::workload;
-use runtime::kv::cluster::AddressFile;
-use runtime::simulation;
+use controller::progress::Progress;
+use controller::record::{Outcome, OwnerGuard};
+use controller::run::Setup;
+use controller::store::resume::Earlier;
+use controller::workload;
+use node::kv::cluster::AddressFile;
+use node::simulation;
 use schema::exit::{Exit, print_error, print_warnings};
 use schema::plan::{PlacementKind, Trial};
 use schema::shell;

@@ -8,10 +8,10 @@ use std::process::{Output, Stdio};
 use std::time::Instant;
 
 use anyhow::Context as _;
+use controller::run::Stop;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use runner::run::Stop;
-use runtime::process::dependent_command;
+use node::process::dependent_command;
 use rustix::process::{Pid, Signal, kill_process};
 use schema::experiment::TrialRow;
 use schema::results::MODEL;

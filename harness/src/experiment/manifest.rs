@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use runner::host::machine::{Machine, Program};
-use runner::record::{Outcome, Versions};
-use runtime::clock;
+use controller::host::machine::{Machine, Program};
+use controller::record::{Outcome, Versions};
+use node::clock;
 use schema::exit::Usage;
 use schema::results::LAYOUT;
 use schema::{files, shell};

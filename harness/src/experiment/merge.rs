@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use controller::host::machine::Program;
 use report::load;
-use runner::host::machine::Program;
 use schema::exit::Usage;
 use schema::experiment::{Definition, TrialOutcome, TrialRow};
 

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use runner::host::machine::{Machine, Program};
-use runner::record::{ManifestFile, Outcome, OwnerGuard, make_folder};
-use runner::run::Stop;
-use runtime::clock;
+use controller::host::machine::{Machine, Program};
+use controller::record::{ManifestFile, Outcome, OwnerGuard, make_folder};
+use controller::run::Stop;
+use node::clock;
 use schema::exit::{Usage, print_warning};
 use schema::experiment::{DEFINITION, TrialOutcome, TrialRow};
 use schema::files::write_whole;

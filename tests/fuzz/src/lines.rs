@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode};
+use controller::host::probe::{Answer, Question};
 use http_body_util::BodyExt as _;
+use node::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
+use node::control::{FromNode, Message, ToNode};
 use replication::NodeId;
 use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::memory::MemoryCluster;
-use runner::host::probe::{Answer, Question};
-use runtime::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
-use runtime::control::{FromNode, Message, ToNode};
 use serde_json::Value;
 use tower::ServiceExt as _;
 use workloads::keyvalue::Server;

@@ -1,7 +1,7 @@
 //! The target for captured packets.
 
-use runtime::capture::tally::{OTHER_PORT, Packet, Tally};
-use runtime::capture::{Direction, head};
+use node::capture::tally::{OTHER_PORT, Packet, Tally};
+use node::capture::{Direction, head};
 
 /// Ports that are counted separately.
 const PORTS: [u16; 2] = [5000, 8080];

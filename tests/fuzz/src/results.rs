@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use controller::store::disk::{CLUSTER_FILE, Label};
+use controller::store::resume::Earlier;
 use harness::experiment::manifest::Manifest;
 use harness::experiment::tables::Tables;
+use node::kv::cluster::ClusterAddress;
 use report::{Report, load};
-use runner::store::disk::{CLUSTER_FILE, Label};
-use runner::store::resume::Earlier;
-use runtime::kv::cluster::ClusterAddress;
 use schema::experiment::{DEFINITION, TRIALS};
 
 use super::{scratch, selected};

@@ -179,7 +179,7 @@ fn archive(bytes: &[u8]) -> bool {
     }
     let _ = fs::remove_dir_all(&unpacked);
     fs::create_dir(&unpacked).expect("a folder");
-    let taken = runner::data::unpack(Cursor::new(bytes), &unpacked).is_ok();
+    let taken = controller::data::unpack(Cursor::new(bytes), &unpacked).is_ok();
     for entry in fs::read_dir(&unpacked).expect("a folder") {
         let kind = entry.expect("an entry").file_type().expect("a type");
         assert!(kind.is_file(), "only files are unpacked");

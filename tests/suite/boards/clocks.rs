@@ -78,7 +78,7 @@ fn assert_failover_is_flagged_if_uncertain(results: &Path) -> i128 {
 fn a_run_on_ten_hosts_starts_quickly_measures_correctly_and_leaves_nothing_behind() {
     let testbed = Testbed::new(10);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(10, |_| String::new())).unwrap();
-    let begun_ns = runtime::clock::monotonic_ns();
+    let begun_ns = node::clock::monotonic_ns();
     // Enough rounds for several clock comparisons, which happen every two seconds.
     let run = testbed.run(&["--rounds", "20", "--fault", "kill@aggregator,round:2", "--capture", "required"]);
     let (code, summary, printed) = ended(run);

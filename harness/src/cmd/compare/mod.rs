@@ -5,8 +5,8 @@ mod design;
 
 use std::io::{self, Write as _};
 
+use controller::record::Outcome;
 use report::{Block, Report, load, points, publish};
-use runner::record::Outcome;
 use schema::exit::{Exit, print_error, print_warning, printable};
 
 use super::experiment::check_machine;
