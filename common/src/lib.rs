@@ -5,6 +5,7 @@ pub mod allocator;
 pub mod flower;
 pub mod peer;
 pub mod server;
+pub mod size;
 pub mod user;
 
 /// Makes the allocator of the module `allocator` the program's global allocator. Does nothing on 32-bit targets.

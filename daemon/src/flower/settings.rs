@@ -1,6 +1,7 @@
 //! The options of a Flower run that belong to the runtime rather than to the app.
 
 use clap::{Args, ValueEnum};
+use common::size::parse_bytes;
 use serde::{Deserialize, Serialize};
 
 const DEFAULT_REPLAY_BUDGET: &str = "4GB";
@@ -48,25 +49,13 @@ impl Default for Settings {
     }
 }
 
-/// Parses a size such as `500MB`. The units are powers of 1000.
-fn parse_bytes(text: &str) -> Result<u64, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let power = ["B", "kB", "MB", "GB", "TB"].iter().position(|known| unit.eq_ignore_ascii_case(known));
-    let factor = power.or(unit.is_empty().then_some(0)).map(|power| 1000u64.pow(power as u32));
-    let bytes =
-        number.parse::<u64>().ok().zip(factor).and_then(|(number, factor)| number.checked_mul(factor));
-    bytes.ok_or_else(|| "use a whole number with B, kB, MB, GB or TB, such as 500MB".into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_decimal_units() {
+    fn the_defaults_of_the_options_are_those_of_the_settings() {
         assert_eq!(parse_bytes(DEFAULT_REPLAY_BUDGET), Ok(DEFAULT_REPLAY_BUDGET_BYTES));
         assert_eq!(parse_bytes(DEFAULT_MAX_REPLY), Ok(DEFAULT_MAX_REPLY_BYTES));
-        assert_eq!(["0", "7B", "2kB"].map(parse_bytes), [Ok(0), Ok(7), Ok(2000)]);
-        assert!(["", "MB", "1.5GB", "1GiB", "99999999999TB"].iter().all(|text| parse_bytes(text).is_err()));
     }
 }
