@@ -2,6 +2,7 @@
 
 #[cfg(target_pointer_width = "64")]
 pub mod allocator;
+pub mod child;
 pub mod flower;
 pub mod peer;
 pub mod server;

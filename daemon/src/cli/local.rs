@@ -12,11 +12,12 @@ use std::{env, io};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use common::child::tie_to_parent;
 use futures_util::future::join_all;
 use replication::NodeId;
 use replication::net::transport::identity::{self, generate_key};
 use replication::support::private;
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
@@ -324,8 +325,7 @@ fn own_program(dir: &Path) -> io::Result<Command> {
     let mut command = Command::new(env::current_exe()?);
     // In its own process group, it does not get the terminal's Ctrl-C, so we can choose the order of stopping.
     command.current_dir(dir).stdin(Stdio::null()).process_group(0);
-    // SAFETY: the closure makes one system call, and neither allocates nor locks.
-    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::TERM))?)) };
+    tie_to_parent(command.as_std_mut(), Signal::TERM);
     Ok(command)
 }
 

@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use common::child::tie_to_parent;
 use replication::store::settings::{CommonOptions, Conditions, Description};
 use replication::{Compression, Epoch, NodeId};
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::Signal;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -252,8 +253,8 @@ impl Host {
             command.args(arguments).current_dir(dir).env("PATH", self.system.search_path());
             command.stdin(if is_piped { Stdio::piped() } else { Stdio::null() });
             command.stdout(if is_piped { Stdio::piped() } else { log()? }).stderr(log()?).kill_on_drop(true);
-            // SAFETY: between fork and exec only async-signal-safe calls are allowed; prctl is a system call.
-            unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) }.spawn()
+            tie_to_parent(command.as_std_mut(), Signal::KILL);
+            command.spawn()
         };
         spawn().map_err(|error| self.fail(format!("cannot start {program}: {error}")))
     }

@@ -23,11 +23,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
-use rustix::process::{Pid, getpid, getppid, kill_process_group, set_parent_process_death_signal};
+use rustix::process::{Pid, kill_process_group};
 use schema::plan::CaptureMode;
 use schema::plan::DiskStore;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, Stdin};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -38,6 +38,7 @@ use crate::capture::{Capture, Settings, interfaces};
 use crate::clock;
 use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
 use crate::control::{Captured, FromNode, Lifecycle, Message as _, NodeEvent, Signal, Start, ToNode};
+use crate::process::dependent_command;
 
 /// The agent assumes that the controller is gone after this long without a message. A running controller
 /// sends a clock probe every 2 s.
@@ -129,20 +130,9 @@ fn termination_signals() -> anyhow::Result<mpsc::Receiver<()>> {
 
 /// Starts the node as a child process. The kernel kills the child when the calling thread exits.
 fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
-    let mut command = Command::new(program);
-    command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-    // A fault then strikes the node's own children too, such as the servers of an external system.
-    command.process_group(0);
-    let parent = getpid();
-
-    // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl and getppid are plain
-    // system calls, and making an error from a number does not allocate.
-    unsafe {
-        command.pre_exec(move || {
-            set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-            if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
-        });
-    }
+    // It has its own process group, so a fault strikes the node's children too, such as an external system's servers.
+    let mut command = dependent_command(program, None);
+    command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped());
 
     let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
     let pipes = child.stdin.take().zip(child.stdout.take());
