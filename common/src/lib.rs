@@ -4,8 +4,6 @@
 pub mod allocator;
 pub mod child;
 pub mod flower;
-pub mod peer;
-pub mod server;
 pub mod size;
 pub mod user;
 

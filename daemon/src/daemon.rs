@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use common::server::{Access, Listener};
 use common::user::User;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
+use http_server::{Access, Listener};
 use replication::net::transport::identity::{self, PrivateKey};
 use replication::net::transport::quic::BindError;
 use replication::node::recover::{StoreFile, recover};

@@ -6,10 +6,11 @@
 //!   report       recorded files to rankings, pages and figures
 //!   controller   starts and places the nodes, injects faults, records the results
 //!   node         nodes, packet capture, load generators, the simulator
-//!   schema       plans, rows, quantities, statistics
+//!   schema       plans, rows, quantities
+//!   stats        medians and intervals    files: bounded reads, atomic writes
 //! ```
 //!
-//! Each layer is a crate that depends only on those below it; `report` and `runner` are independent of each
+//! Each layer is a crate that depends only on those below it; `report` and `controller` are independent of each
 //! other. See docs/ARCHITECTURE.md for the full picture.
 
 pub mod cli;

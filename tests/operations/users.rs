@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use common::server::MAX_CONNECTIONS;
+use http_server::MAX_CONNECTIONS;
 
 use crate::hosts::{Hosts, Process, wait_for};
 use crate::supervisor::logs;

@@ -66,7 +66,7 @@ fn require(program: &str) -> PathBuf {
 
 /// Reads the rows of a CSV file as maps from column to value.
 fn rows(file: &Path) -> Vec<BTreeMap<String, String>> {
-    let text = schema::files::table(file).unwrap();
+    let text = files::table(file).unwrap();
     csv::Reader::from_reader(text.as_slice()).deserialize().map(Result::unwrap).collect()
 }
 

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use schema::stats::median;
 use serde_json::Value;
+use stats::median;
 
 use crate::{network, rows, side_by_side};
 

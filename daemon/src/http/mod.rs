@@ -8,7 +8,7 @@
 //!   metrics   the OpenMetrics text
 //! ```
 //!
-//! The listener refuses other users (see [`common::server::Access`]). The interface must not be usable by websites that are open in
+//! The listener refuses other users (see [`http_server::Access`]). The interface must not be usable by websites that are open in
 //! a local browser. A request is therefore refused if the browser says that another origin has caused it, or if
 //! its `Host` header is not local (which prevents DNS rebinding).
 
@@ -33,8 +33,8 @@ use axum::middleware::{Next, from_extractor, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
-pub use common::server::Endpoint;
 use futures_util::{StreamExt as _, stream};
+pub use http_server::Endpoint;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt as _;

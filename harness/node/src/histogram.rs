@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
+use files::write_whole;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
-use schema::files::write_whole;
 
 /// Precision of the histograms. Three digits keep the relative error of a value below 0.1 %.
 const SIGNIFICANT_DIGITS: u8 = 3;

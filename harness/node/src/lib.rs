@@ -26,7 +26,7 @@ pub mod kv;
 pub mod link;
 pub mod meter;
 pub mod namespace;
-pub mod node;
+mod node;
 pub mod offload;
 pub mod process;
 pub mod resources;

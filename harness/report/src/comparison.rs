@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use schema::experiment::{Metric, Point, Setting, Store, TrialOutcome, TrialRow};
 use schema::link::LinkKind;
-use schema::stats::Interval;
+use stats::Interval;
 
 use crate::metric::{Unit, describe, measure};
 use crate::study::{Experiment, Trial};

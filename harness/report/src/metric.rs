@@ -1,8 +1,8 @@
 //! How each [`Metric`] is named, computed from a trial and formatted.
 
 use schema::experiment::{Metric, TrialRow};
-use schema::stats::Interval;
 use schema::units::{show_bytes, show_ns};
+use stats::Interval;
 
 /// So many metrics fit beside the rank in a terminal of 80 columns, or side by side in a figure.
 pub(crate) const MAIN_METRICS: usize = 4;

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use schema::exit::Usage;
-use schema::files;
 
 use super::File;
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use schema::experiment::Metric;
-use schema::stats::Interval;
+use stats::Interval;
 
 use crate::comparison::{Cell, Comparison};
 

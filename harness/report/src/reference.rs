@@ -101,7 +101,7 @@ impl Reference {
 
 #[cfg(test)]
 mod tests {
-    use schema::stats::median;
+    use stats::median;
 
     use super::*;
 

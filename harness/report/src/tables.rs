@@ -2,8 +2,8 @@
 
 use schema::experiment::Metric;
 use schema::rows::Election;
-use schema::stats::{estimate, quantile, ratio};
 use schema::units::show_ns;
+use stats::{estimate, quantile, ratio};
 
 use crate::block::{Block, Table};
 use crate::comparison::{Cell, Sweep};

@@ -5,8 +5,7 @@
 //!   experiment                     the description of many runs, and their table
 //!   control, identity              the controller's commands to a node, and the node's credentials
 //!   rows, results                  the tables and summaries of a results folder
-//!   stats                          medians and confidence intervals
-//!   units, shell, files, exit      parsing and formatting, file access, usage errors and exit codes
+//!   units, shell, exit             the notation of quantities and commands, usage errors and exit codes
 //! ```
 //!
 //! This crate does not start nodes or execute runs. Release builds do not optimise it, so code whose speed
@@ -18,7 +17,6 @@ pub mod example;
 pub mod exit;
 pub mod experiment;
 pub mod fault;
-pub mod files;
 pub mod identity;
 pub mod inventory;
 pub mod link;
@@ -27,7 +25,6 @@ pub mod resources;
 pub mod results;
 pub mod rows;
 pub mod shell;
-pub mod stats;
 pub mod units;
 
 // Registers the backends.

@@ -9,9 +9,9 @@ use controller::record::Outcome;
 use report::{Report, Table, load};
 use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings, printable};
 use schema::experiment::{DEFINITION, Definition, show_value};
+use schema::shell;
 use schema::shell::program;
 use schema::units::show_ns;
-use schema::{files, shell};
 
 use super::run::build_warnings;
 use super::{print, terminal};

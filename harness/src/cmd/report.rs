@@ -7,7 +7,6 @@ use anyhow::Context as _;
 use controller::record::OwnerGuard;
 use report::{Document, Report, load, publish};
 use schema::exit::{Exit, Usage, printable};
-use schema::files;
 
 use super::print;
 use crate::cli::ReportArgs;

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use schema::exit::Usage;
-use schema::files;
 
 /// A table that is open for appending. It is locked, so that two controllers never write to the same folder.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use controller::record::{Outcome, Versions};
 use node::clock;
 use schema::exit::Usage;
 use schema::results::LAYOUT;
-use schema::{files, shell};
+use schema::shell;
 use serde::{Deserialize, Serialize};
 
 use super::schedule::Schedule;
@@ -105,7 +105,7 @@ impl Manifest {
         let refuse = |problem: String, remedy: &str| Usage(format!("{}: {problem}; {remedy}", dir.display()));
         let another = "name the folder of an experiment, with its manifest.json";
         if dir.join("manifest.json").exists() {
-            files::check_self_contained(dir)?;
+            files::check_self_contained(dir).map_err(Usage)?;
         }
 
         let text = files::bytes(&dir.join("manifest.json")).map_err(|error| {

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use controller::host::machine::{Machine, Program};
 use controller::record::{ManifestFile, Outcome, OwnerGuard, make_folder};
 use controller::run::Stop;
+use files::write_whole;
 use node::clock;
 use schema::exit::{Usage, print_warning};
 use schema::experiment::{DEFINITION, TrialOutcome, TrialRow};
-use schema::files::write_whole;
 use schema::shell::program;
 
 use super::executor::Executor;

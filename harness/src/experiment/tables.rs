@@ -11,10 +11,9 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use files::write_whole;
 use schema::exit::Usage;
 use schema::experiment::{TRIALS, TrialOutcome, TrialRow};
-use schema::files;
-use schema::files::write_whole;
 use schema::rows::Row as _;
 
 use super::journal::{Journal, complete_lines};

@@ -12,10 +12,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use files::write_whole;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use schema::exit::Usage;
-use schema::files::write_whole;
 use schema::inventory::Host;
 use workloads::federated::shard::{self, Pool, ShardId, ShardPlan};
 use workloads::federated::{Examples, PIXELS, Partition, SHARD_FILE, Source, Split};

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use node::control::Status;
-use node::node::simulated::Simulation;
+use node::simulation::Simulation;
 use node::workload::serve_over;
 use replication::NodeId;
 use schema::plan::{DiskStore, Plan};

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use schema::files::write_whole;
+use files::write_whole;
 use serde::Serialize;
 
 use super::pretty;

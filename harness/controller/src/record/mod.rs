@@ -23,6 +23,7 @@ use anyhow::Context as _;
 pub use capture::{CaptureBook, Ports, TrafficSummary};
 pub use event::ControllerEvent;
 pub use failover::{FailoverSummary, Failovers, UNCERTAIN_SHARE_PERCENT};
+use files::write_whole;
 pub use manifest::{ClockOffset, Manifest, Outcome, Timers, Versions};
 pub use manifest_file::ManifestFile;
 use node::clock;
@@ -30,7 +31,6 @@ use node::control::{Captured, NodeEvent};
 use replication::NodeId;
 pub use rows::node_of;
 use schema::exit::Usage;
-use schema::files::write_whole;
 use schema::rows::{
     Capture, CaptureTotal, Checkpoint, Clock, Failover, Node, RareEvent, Round, Row, Traffic,
 };

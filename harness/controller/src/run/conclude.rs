@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use node::control::{Entry, ToNode};
 use node::meter::Usage;
-use node::node::simulated::Simulation;
+use node::simulation::Simulation;
 use replication::NodeId;
 use schema::plan::{Durability, PlacementKind, Trial};
 use schema::rows;

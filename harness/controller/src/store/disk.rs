@@ -16,7 +16,6 @@ use node::board;
 use replication::support::private;
 use replication::{NodeId, Storage};
 use schema::exit::Usage;
-use schema::files;
 use schema::plan::{DiskStore, Durability, PlacementKind, Plan, Trial};
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use schema::exit::Usage;
-use schema::files;
 use schema::plan::{Durability, PlacementKind, Trial};
 
 use crate::record::{Manifest, Outcome, Versions};
@@ -31,7 +30,7 @@ impl Earlier {
             |problem: String, remedy: &str| Usage::option("--resume", dir.display(), problem, remedy);
         let another = "name the folder of a run, with its manifest.json";
         if dir.join("manifest.json").exists() {
-            files::check_self_contained(dir)?;
+            files::check_self_contained(dir).map_err(Usage)?;
         }
 
         let text = files::bytes(&dir.join("manifest.json"))

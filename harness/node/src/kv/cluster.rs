@@ -16,7 +16,6 @@ use replication::NodeId;
 use replication::net::transport::identity::Plane;
 use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use schema::exit::Usage;
-use schema::files;
 use schema::identity::Identity;
 use schema::plan::Plan;
 use serde::{Deserialize, Serialize};

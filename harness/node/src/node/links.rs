@@ -11,9 +11,9 @@ use replication::store::byzantine::falsify;
 use schema::identity::trainers_of;
 use schema::plan::Plan;
 
-use super::simulated::Simulation;
 use crate::control::{Impair, LinkLoss, Start};
 use crate::link::Routes;
+use crate::simulation::Simulation;
 
 /// A handle for injecting network faults into a node's outgoing traffic, on real sockets or in a simulation.
 #[derive(Debug, Clone)]

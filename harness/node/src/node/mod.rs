@@ -3,10 +3,7 @@
 //!
 //! Commands arrive on a channel and events leave through an [`Outbox`], so this module handles no streams.
 
-mod ideal;
 mod links;
-mod oracle;
-pub mod simulated;
 mod system;
 
 use std::net::SocketAddrV4;
@@ -27,7 +24,6 @@ use workloads::federated::{self, Policy, Profile};
 use workloads::tensors;
 
 use self::links::Links;
-use self::simulated::Simulation;
 use self::system::LocalSystem;
 use crate::capture::{Capture, Settings};
 use crate::control::node_end::{Command, Outbox};
@@ -35,6 +31,7 @@ use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Stat
 use crate::flower_memory::FlowerMemory;
 use crate::meter;
 use crate::resources;
+use crate::simulation::Simulation;
 
 /// How long a node waits for its store to connect to the other nodes before it starts the job anyway.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(1);

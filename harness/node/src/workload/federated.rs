@@ -12,7 +12,7 @@ use workloads::federated::{
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
 use crate::node::Node;
-use crate::node::simulated::Simulation;
+use crate::simulation::Simulation;
 
 /// Runs until the job is over or the controller tells the node to finish.
 ///

@@ -4,7 +4,7 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use common::server::{Listener, REQUEST_TIMEOUT};
+use http_server::{Listener, REQUEST_TIMEOUT};
 use replication::net::transport::Transport;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

@@ -2,7 +2,7 @@
 //! medians, which are shown with confidence intervals.
 
 use maud::{Markup, html};
-use schema::stats::{Estimate, estimate, median};
+use stats::{Estimate, estimate, median};
 
 use super::{CONFIDENCE, format_range};
 use crate::draw::{Area, Key, LineStyle, Scale, legend, line, n, path, series, text, y_axis};

@@ -3,8 +3,8 @@
 
 use maud::{Markup, html};
 use schema::rows::Election;
-use schema::stats::{estimate, quantile};
 use schema::units::{exact_ms, show_ns};
+use stats::{estimate, quantile};
 
 use super::{CONFIDENCE, format_count, line_style};
 use crate::draw::{Area, Figure, Key, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, x_axis};

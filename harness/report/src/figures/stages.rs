@@ -3,8 +3,8 @@
 
 use maud::Markup;
 use schema::rows::STAGES;
-use schema::stats::median;
 use schema::units::show_ns;
+use stats::median;
 
 use super::bars::{Bar, Part, stacked};
 use super::series::Series;

@@ -2,8 +2,8 @@
 
 use maud::{Markup, html};
 use schema::experiment::Metric;
-use schema::stats::Interval;
 use schema::units::show_bytes;
+use stats::Interval;
 
 use crate::comparison::Sweep;
 use crate::draw::{Area, Figure, Scale, WIDTH, line, n, path, spread, text, tick_label};

@@ -4,8 +4,8 @@
 
 use maud::{Markup, html};
 use schema::rows::Source;
-use schema::stats::median;
 use schema::units::show_bytes;
+use stats::median;
 
 use super::series::{Axis, Series};
 use super::{format_count, range_with};

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use schema::exit::Usage;
 use schema::experiment::TRIALS;
-use schema::files;
 use schema::results::{LAYOUT, PROTOCOLS};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -62,7 +61,7 @@ impl Folder {
             };
         }
 
-        files::check_self_contained(dir)?;
+        files::check_self_contained(dir).map_err(Usage)?;
         let manifest = read_json(dir, MANIFEST)?;
         if manifest["layout"] != LAYOUT {
             let problem =

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use schema::exit::Usage;
 use schema::experiment::{DEFINITION, Definition, TRIALS, TrialRow};
-use schema::files;
 
 use self::folder::{ELECTIONS, Folder, Kind, Lacking, MANIFEST, folder_name, refuse};
 use crate::study::{Elections, Experiment, Study, Trial};

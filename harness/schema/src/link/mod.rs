@@ -44,7 +44,6 @@ pub use self::kind::LinkKind;
 pub use self::topology::{Hop, RadioLink, Shape, Topology, neighbours, parse as parse_topology};
 pub use self::trace::parse_trace;
 use crate::exit::Usage;
-use crate::files;
 
 /// Built-in profiles.
 const BUILT_IN: [(&str, &str); 3] = [

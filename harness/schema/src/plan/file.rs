@@ -7,7 +7,6 @@ use serde::Deserialize;
 
 use super::{Durability, PlacementKind, Trial, spares_for, validate_nodes};
 use crate::exit::Usage;
-use crate::files;
 
 /// The advice that ends every error message about the file given to `--plan`.
 const REMEDY: &str = "use the manifest.json of a run, or a copy of it";

@@ -55,7 +55,7 @@ mod tests {
     use protocols::{Gossip, Raft, RaftSubset};
     use rand::SeedableRng as _;
     use replication::store::settings::CommonOptions;
-    use schema::stats::median;
+    use stats::median;
 
     use super::*;
 

@@ -5,9 +5,9 @@
 use std::fmt::Write as _;
 
 use schema::rows::Election;
-use schema::stats::{median, quantile, ratio};
 use schema::units::{show_known_ns, show_ns};
 use serde::Serialize;
+use stats::{median, quantile, ratio};
 
 use crate::record::{AnySummary, RunSummary, pretty};
 

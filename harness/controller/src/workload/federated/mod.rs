@@ -16,8 +16,8 @@ use replication::{AdmissionState, CheckpointId, Digest, Epoch, NodeId, Phase, St
 use schema::fault::Kind;
 use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
-use schema::stats::median;
 use schema::units::{nanoseconds, show_ns};
+use stats::median;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use workloads::federated::{Config, EngineKind, Event};

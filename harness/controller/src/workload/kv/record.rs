@@ -3,13 +3,13 @@
 use std::fmt;
 
 use schema::rows::Client;
-use schema::stats::availability::{Asked, Availability, LEAST_OUTAGE_NS, gaps};
 use schema::units::{show_bytes, show_known_ns, show_ns};
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::check::{Staleness, Verdict, linearizable, staleness};
 use workloads::keyvalue::history::{Ended, Kind, Operation, Stage, key};
 use workloads::keyvalue::load::Load;
 
+use super::availability::{Asked, Availability, LEAST_OUTAGE_NS, gaps};
 use crate::progress::line;
 use crate::record::{AnySummary, RunSummary, pretty};
 

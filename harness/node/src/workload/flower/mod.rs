@@ -15,7 +15,7 @@ use checkpoint_store::daemon::jobs_on;
 use checkpoint_store::flower::{self, App, Environment, Options, Participants, RunConfig, Runtime};
 use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
-use common::server::Access;
+use http_server::Access;
 use replication::NodeId;
 use replication::net::transport::identity::PublicKeys;
 use replication::net::transport::{Frame, Handler, Refusal};

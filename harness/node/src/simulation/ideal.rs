@@ -20,7 +20,7 @@ use replication::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::simulated::Simulation;
+use super::Simulation;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Ideal;

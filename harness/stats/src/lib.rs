@@ -1,6 +1,5 @@
 //! Deterministic statistics: medians, means and their confidence intervals.
 
-pub mod availability;
 mod bootstrap;
 mod interval;
 

@@ -1,8 +1,7 @@
 //! Computes the availability, MTTF, MTTR and MTBF of a service from its outages. No I/O.
 
+use schema::units::show_ns;
 use serde::{Deserialize, Serialize};
-
-use crate::units::show_ns;
 
 /// Minimum time without a response that counts as an outage.
 pub const LEAST_OUTAGE_NS: u64 = 500_000_000;

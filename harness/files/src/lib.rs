@@ -7,10 +7,8 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use common::size::show_bytes;
 use flate2::read::MultiGzDecoder;
-
-use crate::exit::Usage;
-use crate::units::show_bytes;
 
 /// Size limit for every file other than a table, such as an experiment definition or a manifest.
 const MAX_FILE_BYTES: u64 = 16_000_000;
@@ -21,13 +19,13 @@ const MAX_TABLE_BYTES: u64 = 1_000_000_000;
 ///
 /// # Errors
 /// If it contains a link, a pipe or a device, or a folder that can be entered but not listed.
-pub fn check_self_contained(dir: &Path) -> Result<(), Usage> {
+pub fn check_self_contained(dir: &Path) -> Result<(), String> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         // Nothing can be reached through it.
         Err(_) if !dir.join(".").exists() => return Ok(()),
         Err(error) => {
-            return Err(Usage(format!("{} cannot be listed ({error}); make it readable", dir.display())));
+            return Err(format!("{} cannot be listed ({error}); make it readable", dir.display()));
         }
     };
 
@@ -37,7 +35,7 @@ pub fn check_self_contained(dir: &Path) -> Result<(), Usage> {
             // A killed system may leave a socket, which cannot be opened.
             Ok(kind) if !kind.is_file() && !kind.is_socket() => {
                 let problem = "is a link or a special file, which results must not contain";
-                return Err(Usage(format!("{} {problem}; remove it", entry.path().display())));
+                return Err(format!("{} {problem}; remove it", entry.path().display()));
             }
             _ => {}
         }

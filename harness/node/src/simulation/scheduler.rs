@@ -1,14 +1,4 @@
-//! Runs all nodes of a run in this process, over a simulated network, in virtual time.
-//!
-//! ```text
-//!   block_on          a seeded single-threaded runtime whose clock jumps to the next timer
-//!   node::simulated   the network between the nodes, and its faults
-//! ```
-//!
-//! The stores, workloads and controller are the same as in a real run. The result depends only on the plan.
-//!
-//! CPU time and memory are not simulated: computation takes no time. A stopped node neither sends nor
-//! receives, but its timers keep running.
+//! A seeded single-threaded runtime whose clock jumps to the next timer.
 
 use anyhow::Context as _;
 use futures_util::future::LocalBoxFuture;
@@ -16,8 +6,8 @@ use randomness::Seeded;
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
+use super::Simulation;
 use crate::clock;
-use crate::node::simulated::Simulation;
 
 /// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`, if this
 /// thread has not created a hash map yet and the build has `--cfg tokio_unstable`.

@@ -132,8 +132,9 @@ fn uid_in_proc(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
 mod tests {
     use std::net::{TcpListener, TcpStream};
 
+    use common::user::own_uid;
+
     use super::*;
-    use crate::user::own_uid;
 
     #[test]
     fn an_open_connection_has_its_user_and_a_closed_one_has_none() {

@@ -2,6 +2,8 @@
 //! limited, so that clients cannot use up the file descriptors that the store needs. A connection of a user who has
 //! no [`Access`] reaches no route, and does not count towards that limit.
 
+pub mod peer;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
@@ -16,6 +18,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
+use common::user::{ROOT_UID, User, is_own_or_root, own_uid};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -26,9 +29,6 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
-
-use crate::peer;
-use crate::user::{ROOT_UID, User, is_own_or_root, own_uid};
 
 /// How long a client may take to send a request's headers. An idle connection is also closed after this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,19 @@
-//! The simulated network and disks of the nodes on this thread.
+//! Runs all nodes of a run in this process, over a simulated network, in virtual time.
+//!
+//! ```text
+//!   Simulation      the network between the nodes, their disks, and the faults of both
+//!   scheduler       a seeded single-threaded runtime whose clock jumps to the next timer
+//!   ideal, oracle   the ideal store, which is the baseline of simulations, and its state
+//! ```
+//!
+//! The stores, workloads and controller are the same as in a real run. The result depends only on the plan.
+//!
+//! CPU time and memory are not simulated: computation takes no time. A stopped node neither sends nor
+//! receives, but its timers keep running.
+
+mod ideal;
+mod oracle;
+mod scheduler;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +34,8 @@ use schema::exit::Usage;
 use schema::plan::Plan;
 use workloads::federated::{PooledModels, SizedLearner};
 
-use super::oracle::Oracle;
+use self::oracle::Oracle;
+pub use self::scheduler::block_on;
 use crate::control::{Impair, Start, Status};
 use crate::link::{Routes, link_spec};
 
@@ -103,7 +119,7 @@ impl Simulation {
     }
 
     /// Ends this thread's simulation, if any.
-    pub(crate) fn end() {
+    fn end() {
         CURRENT.take();
     }
 
@@ -130,7 +146,7 @@ impl Simulation {
     }
 
     /// Replaces the faults on the outgoing traffic of `node` with `impair`.
-    pub(super) fn impair(&self, node: NodeId, impair: &Impair) {
+    pub(crate) fn impair(&self, node: NodeId, impair: &Impair) {
         let faults = NodeFaults {
             losses: impair.losses.iter().map(|loss| (loss.to, loss.share)).collect(),
             delay: Duration::from_nanos(impair.delay_ns),
@@ -143,7 +159,7 @@ impl Simulation {
         self.oracle().set_unreachable(node, lost.map(|loss| loss.to).collect());
     }
 
-    pub(super) fn oracle(&self) -> MutexGuard<'_, Oracle> {
+    fn oracle(&self) -> MutexGuard<'_, Oracle> {
         self.oracle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
