@@ -10,13 +10,14 @@ use checkpoint_store::cluster::{Contact, TrainerFile};
 use futures_util::future::join_all;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, Endpoint, TransportConfig};
-use replication::net::transport::frame::{self, HEADER_BYTES, Status};
-use replication::net::transport::identity::{Identity, Plane, server_name};
-use replication::net::transport::quic::{MAX_BULK_STREAMS, MAX_CONTROL_STREAMS};
-use replication::net::transport::{Class, Frame, Lane};
-use replication::{Courier, NodeId};
+use replication::NodeId;
+use replication::blobs::Courier;
 use serde_json::json;
 use tokio::time::sleep;
+use transport::frame::{self, HEADER_BYTES, Status};
+use transport::identity::{Identity, Plane, server_name};
+use transport::quic::{MAX_BULK_STREAMS, MAX_CONTROL_STREAMS};
+use transport::{Class, Frame, Lane};
 
 const PAUSE: Duration = Duration::from_secs(1);
 

@@ -9,17 +9,16 @@ use anyhow::{Context as _, anyhow};
 use common::user::User;
 use futures_util::future::{BoxFuture, LocalBoxFuture, OptionFuture};
 use http_server::{Access, Listener};
-use replication::net::transport::identity::{self, PrivateKey};
-use replication::net::transport::quic::BindError;
+use replication::config::Delivery;
+use replication::event::{AdmissionState, Observer, StoreEvent};
 use replication::node::recover::{StoreFile, recover};
-use replication::node::{Addresses, Disk, LearningPlane, Network, QuicNetwork, Starting};
-use replication::{
-    AdmissionState, Bootstrap, CheckpointStoreExt as _, Delivery, Node, NodeConfig, NodeError, NodeId,
-    Observer, Settings, StoreConfig, StoreEvent,
-};
+use replication::node::{Addresses, Bootstrap, Disk, LearningPlane, Network, QuicNetwork, Starting};
+use replication::{CheckpointStoreExt as _, Node, NodeConfig, NodeError, NodeId, Settings, StoreConfig};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use transport::identity::{self, PrivateKey};
+use transport::quic::BindError;
 
 use crate::cluster::network::bind_addresses;
 use crate::cluster::{
@@ -114,7 +113,7 @@ pub(crate) fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
 /// The system provides no random numbers.
 pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> anyhow::Result<Arc<Jobs>> {
     let random = identity::secret()?;
-    let lease_timeout = Duration::from_nanos(settings.common.election_timeout_hi_ns);
+    let lease_timeout = Duration::from_nanos(settings.common.election_timeout.hi_ns());
     let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
     let clock = Arc::new(|| std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64));
     Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, clock, observer)))

@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-use replication::support::private;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use support::private;
 
 /// Prefix of the temporary file that a crash may leave next to the file that was being written.
 pub(crate) const TEMPORARY_PREFIX: &str = ".checkpoint-write";

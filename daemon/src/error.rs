@@ -1,7 +1,9 @@
 //! Why a request or a command failed.
 
-use replication::{Epoch, NodeId, StorageError, StoreError, UploadError};
+use replication::blobs::UploadError;
+use replication::{Epoch, NodeId, StoreError};
 use serde::{Deserialize, Serialize};
+use storage::StorageError;
 
 /// Why a request failed. Unless stated otherwise, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]

@@ -25,12 +25,4 @@ pub mod jobs;
 mod rpc;
 mod view;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use error::{BadInput, Error};
-
-/// Locks `mutex` even if it is poisoned, so that a panic in one task does not make the daemon's other
-/// requests fail.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -7,7 +7,7 @@ use checkpoint_store::cli::Cli;
 common::use_allocator!();
 
 fn main() -> ExitCode {
-    replication::support::supervisor::silence_supervised_panics();
+    support::supervisor::silence_supervised_panics();
     #[cfg(target_pointer_width = "64")]
     // SAFETY: no thread has been started yet.
     unsafe {

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::net::transport::{Class, Frame, Refusal, Transport};
-use replication::{Epoch, Node, NodeId, Timers};
+use replication::net::Timers;
+use replication::{Epoch, Node, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
+use transport::{Class, Frame, Refusal, Transport};
 
 use crate::Error;
 

@@ -37,7 +37,7 @@ use schema::exit;
 /// program, or its measurements are not comparable with those of `harness`.
 #[must_use]
 pub fn main() -> ExitCode {
-    replication::support::supervisor::silence_supervised_panics();
+    support::supervisor::silence_supervised_panics();
     // The trainers of a Flower run are daemons, which the controller starts from this executable.
     #[cfg(feature = "flower")]
     if std::env::args_os().next().is_some_and(|name| name == controller::workload::flower::DAEMON_NAME) {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use controller::store::disk::STORE;
 use controller::store::resume::Earlier;
-use replication::Backend;
+use replication::backend::Backend;
 use schema::exit::Usage;
 use schema::experiment::{Definition, values_of};
 use schema::fault::replay;

@@ -6,11 +6,12 @@ mod common;
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use replication::net::transport::channel::LinkSpec;
+use replication::NodeId;
+use replication::config::Payload;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
-use replication::{NodeId, Payload};
 use tokio::runtime::Builder;
+use transport::channel::LinkSpec;
 
 /// Cluster sizes. All nodes vote.
 const NODES: [u64; 5] = [1, 3, 5, 7, 10];

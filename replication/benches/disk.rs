@@ -17,8 +17,9 @@ use common::{HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
 use protocols::Gossip;
 use protocols::gossip::Thousandths;
+use replication::config::Payload;
 use replication::testkit::TestCluster;
-use replication::{NodeId, Payload, Settings, StoreConfig};
+use replication::{NodeId, Settings, StoreConfig};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 

@@ -13,9 +13,9 @@ use counted::count;
 use inputs::{CHECKPOINT_BYTES, MAX_BODY_BYTES, id};
 use protocols::gossip::bench::Neighbourhood;
 use protocols::raft::bench::Proposal;
-use replication::net::transport::frame::{self, Decoder, Status};
-use replication::net::transport::{Class, Frame};
 use replication::{Checkpoint, Metadata};
+use transport::frame::{self, Decoder, Status};
+use transport::{Class, Frame};
 
 fn checkpoint_digest(bytes: Bytes) -> Checkpoint {
     black_box(Checkpoint::new(id(1), black_box(bytes), Metadata::new()))

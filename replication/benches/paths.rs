@@ -6,9 +6,9 @@ mod inputs;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use inputs::{CHECKPOINT_BYTES, MAX_BODY_BYTES, id};
 use protocols::raft::bench::Proposal;
-use replication::net::transport::Class;
-use replication::net::transport::frame::{self, Decoder, Status};
 use replication::{Checkpoint, Metadata};
+use transport::Class;
+use transport::frame::{self, Decoder, Status};
 
 /// Cluster sizes for the gossip benches.
 const NODES: [u64; 3] = [10, 100, 1_000];

@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 use criterion::Criterion;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig};
-use replication::net::transport::Lane;
-use replication::net::transport::identity::{KeySet, Plane, server_name};
+use replication::NodeId;
+use replication::config::Payload;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
-use replication::{NodeId, Payload};
 use tokio::runtime::Runtime;
+use transport::Lane;
+use transport::identity::{KeySet, Plane, server_name};
 
 const NODES: u64 = 10;
 const CHECKPOINT_BYTES: usize = 248_024;

@@ -3,6 +3,7 @@
 //!
 //! After criterion's own output, a final pass interleaves both variants and prints the ratios of their
 //! medians. Use those for comparisons, because they were measured under the same load.
+//! Last come the bytes on the wire when one node sends a model to nine peers.
 
 mod common;
 
@@ -14,18 +15,27 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
+use futures_util::future::try_join_all;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, ServerConfig, TransportConfig, VarInt};
 use replication::NodeId;
-use replication::net::transport::identity::{KeySet, Plane, server_name};
-use replication::net::transport::quic::{BULK_WINDOW_BYTES, QuicConfig, QuicTransport, STREAM_WINDOW_BYTES};
-use replication::net::transport::{Class, Frame, Handler, Lane, Refusal, Transport};
 use replication::testkit::conformance::parameters;
 use tokio::runtime::Runtime;
+use transport::identity::{KeySet, Plane, server_name};
+use transport::quic::{
+    BULK_WINDOW_BYTES, QuicConfig, QuicTransport, SOCKET_BUFFER_BYTES, STREAM_WINDOW_BYTES,
+};
+use transport::{Class, Frame, Handler, Lane, Refusal, Transport};
 
 const SMALL_BYTES: usize = 64;
 const LARGE_BYTES: usize = 10_000_000;
 const INTERLEAVED_SAMPLES: usize = 50;
+const FAN_OUT_PEERS: u64 = 9;
+const MODEL_BYTES: usize = 248_024;
+/// The IPv4 and UDP headers of a datagram.
+const HEADER_BYTES: u64 = 28;
+/// Linux doubles this to its default limit.
+const LINUX_SOCKET_BUFFER_BYTES: usize = 212_992 / 2;
 
 /// Answers with an empty frame.
 struct Taker;
@@ -43,24 +53,32 @@ struct Ours {
     _to: Arc<QuicTransport>,
 }
 
+/// Returns `count` connected nodes.
+async fn connect(count: u64, socket_buffer_bytes: usize) -> Vec<Arc<QuicTransport>> {
+    let keys = KeySet::generate((1..=count).map(NodeId)).expect("random numbers");
+    let bind = |node| {
+        let identity = keys.identity(NodeId(node)).expect("a key");
+        let config = QuicConfig::new(identity, Plane::Replication, common::loopback());
+        QuicTransport::bind(QuicConfig { socket_buffer_bytes, ..config }).expect("a socket")
+    };
+    let nodes: Vec<_> = (1..=count).map(bind).collect();
+
+    let addresses: BTreeMap<NodeId, SocketAddr> =
+        nodes.iter().map(|quic| (quic.local(), quic.local_addr())).collect();
+    for quic in &nodes {
+        quic.serve(Arc::new(Taker));
+        quic.set_peers(addresses.clone()).expect("peers");
+    }
+    for quic in &nodes {
+        quic.ready(&quic.peers()).await;
+    }
+    nodes
+}
+
 impl Ours {
     async fn start() -> Self {
-        let keys = KeySet::generate([1, 2].map(NodeId)).expect("random numbers");
-        let bind = |node| {
-            let identity = keys.identity(NodeId(node)).expect("a key");
-            QuicTransport::bind(QuicConfig::new(identity, Plane::Replication, common::loopback()))
-                .expect("a socket")
-        };
-        let [from, to] = [1, 2].map(bind);
-        let addresses: BTreeMap<NodeId, SocketAddr> =
-            [&from, &to].into_iter().map(|quic| (quic.local(), quic.local_addr())).collect();
-        for quic in [&from, &to] {
-            quic.serve(Arc::new(Taker));
-            quic.set_peers(addresses.clone()).expect("peers");
-        }
-        from.ready(&from.peers()).await;
-        to.ready(&to.peers()).await;
-        Self { from, _to: to }
+        let nodes = connect(2, SOCKET_BUFFER_BYTES).await;
+        Self { from: nodes[0].clone(), _to: nodes[1].clone() }
     }
 
     async fn send(&self, class: Class, bytes: &Bytes) {
@@ -146,11 +164,40 @@ fn interleaved(runtime: &Runtime, ours: &Ours, bare: &Bare) {
     }
 }
 
+/// Prints the bytes on the wire for each byte of a model that one node sends to all others.
+async fn fan_out(socket_buffer_bytes: usize) {
+    let nodes = connect(FAN_OUT_PEERS + 1, socket_buffer_bytes).await;
+    let sender = &nodes[0];
+    let model = parameters(1, MODEL_BYTES);
+    let wire_bytes = || {
+        let count = sender.traffic().bulk;
+        let datagrams = count.sent_datagrams + count.received_datagrams;
+        u128::from(count.sent_bytes + count.received_bytes + datagrams * HEADER_BYTES)
+    };
+
+    // The median ignores the first samples, which include the probes of the path's MTU.
+    let mut samples = Vec::new();
+    for _ in 0..INTERLEAVED_SAMPLES {
+        let before = wire_bytes();
+        let frame = Frame::new(1, Bytes::new()).with_segment(model.clone());
+        let requests =
+            sender.peers().into_iter().map(|peer| sender.request(peer, Class::Blob, frame.clone()));
+        try_join_all(requests).await.expect("answered");
+        samples.push(wire_bytes() - before);
+    }
+
+    let ratio = common::median(&mut samples) as f64 / (FAN_OUT_PEERS as f64 * MODEL_BYTES as f64);
+    println!("fan-out with socket buffers of {socket_buffer_bytes} B: {ratio:.3} times the payload");
+}
+
 fn main() {
     let runtime = common::runtime();
     let (ours, bare) = runtime.block_on(async { (Ours::start().await, Bare::start().await) });
     criterion_part(&runtime, &ours, &bare);
     interleaved(&runtime, &ours, &bare);
+    for socket_buffer_bytes in [SOCKET_BUFFER_BYTES, LINUX_SOCKET_BUFFER_BYTES] {
+        runtime.block_on(fan_out(socket_buffer_bytes));
+    }
     // No graceful shutdown is needed.
     runtime.shutdown_timeout(Duration::ZERO);
 }

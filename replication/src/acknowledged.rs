@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
+use support::{Epoch, NodeId};
 
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record, Slot, retained_digests};
+use crate::checkpoint::{CheckpointId, Digest, Record, Slot, retained_digests};
 use crate::error::StoreError;
 
 /// The result of checking a record against the ordering rules.
@@ -73,7 +74,7 @@ pub enum Query {
 /// Applies retention to one slot: discards the older records that are no longer needed once `records[at]` is
 /// acknowledged, and returns their digests. `records` is sorted oldest first.
 ///
-/// If the metadata of `records[at]` has a [`RETAIN_KEY`](crate::RETAIN_KEY), only the earlier records listed
+/// If the metadata of `records[at]` has a [`RETAIN_KEY`](crate::checkpoint::RETAIN_KEY), only the earlier records listed
 /// there are kept. Otherwise `retained` records are kept, counting `records[at]` itself. Later records are
 /// always kept.
 pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained: usize) -> Vec<Digest> {
@@ -231,7 +232,7 @@ mod tests {
             let mut record = record(1, round, Phase::AggregateFit, content);
             let digests: Vec<String> =
                 retain.iter().map(|content| Digest::of(&[*content]).to_hex()).collect();
-            record.metadata.insert(crate::RETAIN_KEY.into(), digests.join(","));
+            record.metadata.insert(crate::checkpoint::RETAIN_KEY.into(), digests.join(","));
             let released = acknowledged.insert(record).1;
             (acknowledged.records().map(|record| record.id.round).collect::<Vec<_>>(), released)
         };

@@ -1,8 +1,10 @@
 //! Errors of store operations. Each error indicates whether the write may have taken effect.
 
 use serde::{Deserialize, Serialize};
+use storage::StorageError;
+use support::{Epoch, NodeId};
 
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
+use crate::checkpoint::{CheckpointId, Digest};
 
 /// Whether a failed [`put`](crate::CheckpointStoreExt::put) may have taken effect. See [`StoreError::outcome`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,6 +132,17 @@ impl StoreError {
             Self::Unavailable { .. } | Self::Missing { .. } | Self::DiskFull { .. } | Self::Closed { .. } => {
                 Outcome::Unknown
             }
+        }
+    }
+}
+
+/// Converts a disk error into the error of the write that could not be flushed. Such a write is never
+/// acknowledged.
+impl From<StorageError> for StoreError {
+    fn from(error: StorageError) -> Self {
+        match error {
+            StorageError::Full { .. } => Self::DiskFull { reason: error.to_string() },
+            _ => Self::Closed { reason: error.to_string() },
         }
     }
 }

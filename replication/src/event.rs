@@ -3,9 +3,10 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use support::{Epoch, NodeId};
 use tokio::sync::watch;
 
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record};
+use crate::checkpoint::{CheckpointId, Digest, Record};
 
 /// An event that a store emits to its [`Observer`]. Events have no timestamp; the observer adds one if
 /// needed.
@@ -127,7 +128,7 @@ pub enum AdmissionState {
     /// The node is rebuilding its store by copying the state of the peers in `from`.
     Refilling { from: Vec<NodeId> },
     /// The node has formed a new cluster in a disaster recovery; see
-    /// [`Bootstrap::Recover`](crate::Bootstrap::Recover).
+    /// [`Bootstrap::Recover`](crate::node::Bootstrap::Recover).
     Recovered,
     /// A peer's store belongs to another cluster, so the two nodes ignore each other.
     OtherCluster {
@@ -217,7 +218,7 @@ pub fn publish_epoch(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -226,7 +227,7 @@ mod tests {
 
     impl Observer for Witness {
         fn observe(&self, _event: StoreEvent) {
-            self.1.lock().unwrap().push(self.0.has_changed().unwrap());
+            self.1.lock().push(self.0.has_changed().unwrap());
         }
     }
 
@@ -238,6 +239,6 @@ mod tests {
         publish_epoch(&aggregator, &witness, epoch, |_| true);
         publish_epoch(&aggregator, &witness, epoch, |_| true);
         publish_epoch(&aggregator, &witness, None, |_| false);
-        assert_eq!((witness.1.into_inner().unwrap(), *witness.0.borrow()), (vec![false], epoch));
+        assert_eq!((witness.1.into_inner(), *witness.0.borrow()), (vec![false], epoch));
     }
 }

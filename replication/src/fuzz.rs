@@ -4,21 +4,22 @@
 //! and panics unless the result is no longer than the input, is accepted again, and encodes to the same
 //! bytes.
 
+pub use transport::quic::greeting;
+use transport::{Frame, Refusal};
+
 use crate::acknowledged::Query;
 use crate::blobs::Promise;
 pub use crate::blobs::fuzz_layout as layout;
 use crate::blobs::transfer::protocol::{Await, OrderHead, Outcome, Pull, Pulled};
 use crate::checkpoint::{Manifest, Record};
+use crate::checkpoint_store::Receipt;
 use crate::error::StoreError;
-pub use crate::net::transport::quic::greeting;
-use crate::net::transport::{Frame, Refusal};
 use crate::net::wire;
 pub use crate::net::wire::{again, stable};
 use crate::node::admission;
-use crate::store::Receipt;
+use crate::protocol::members;
 use crate::store::autopilot::survey::{LinkRequest, Report};
 use crate::store::holders::{holder, plan};
-use crate::store::members;
 
 /// Decodes a manifest without verifying its digest, which a fuzzer could not guess. Checks that the chunks of
 /// an accepted manifest cover the blob exactly.

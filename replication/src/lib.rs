@@ -71,7 +71,7 @@
 //!
 //! # Backends
 //!
-//! A backend is a [`Protocol`] with its [`Options`], in a crate of its own. This project has Raft, gossip,
+//! A backend is a [`Protocol`](protocol::Protocol) with its [`Options`](backend::Options), in a crate of its own. This project has Raft, gossip,
 //! a Byzantine ledger and two backends without replication. docs/ADD-A-PROTOCOL.md adds another.
 //!
 //! Backends differ in how they behave during a network partition. Check [`CheckpointStore::guarantees`]
@@ -79,18 +79,16 @@
 //!
 //! # Modules
 //!
-//! Each layer uses only those above it. Modules that serve only this project's own programs and tests are hidden
-//! from this documentation, and may change at any time.
+//! The names at the root are all that most programs need.
 //!
-//! | layer | content |
+//! | to | see |
 //! |---|---|
-//! | [`support`] | small tools |
-//! | [`checkpoint`], [`error`], [`event`] | ids, records and manifests; errors; events |
-//! | [`net`] | transports, identities, the link model, timeouts |
-//! | [`blobs`] | the chunk store, its disk, and transfers |
-//! | [`store`] | [`CheckpointStore`], [`Protocol`], and the one [`Store`] between them |
-//! | [`node`] | starting a node; lost disks and disaster recovery |
-//! | [`testkit`] | a test cluster, the conformance suite, fault schedules, and a store in memory |
+//! | start a node, or recover from a disaster | [`node`] |
+//! | choose a backend and its settings | [`backend`], [`config`] |
+//! | follow what a node does | [`event`] |
+//! | stream large checkpoints and folders | [`blobs`], [`checkpoint`] |
+//! | write a protocol | [`protocol`], [`prelude`], [`net`], [`store::refill`] |
+//! | test a protocol or a program | [`testkit`] |
 //!
 //! # Feature flags
 //!
@@ -98,42 +96,36 @@
 //!   run only with `--cfg tokio_unstable`.
 //! - `fuzz`: exposes decoders to this project's fuzz targets.
 
-pub mod acknowledged;
+mod acknowledged;
+pub mod backend;
 pub mod blobs;
 pub mod checkpoint;
-pub mod error;
+mod checkpoint_store;
+pub mod config;
+mod error;
 pub mod event;
 #[cfg(feature = "fuzz")]
-#[doc(hidden)]
 pub mod fuzz;
+mod guarantees;
 pub mod net;
 pub mod node;
 pub mod prelude;
+pub mod protocol;
+mod status;
 pub mod store;
-pub mod support;
 pub mod testkit;
 
 pub use acknowledged::Query;
-pub use blobs::storage::{Storage, StorageError};
-pub use blobs::transfer::{Announcement, BlobRef, Courier, Transfer};
-pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
-pub use checkpoint::{
-    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry, FileKind,
-    HeldCheckpoint, Holders, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId,
-    Paths, Phase, RETAIN_KEY, Record, Slot,
+#[doc(inline)]
+pub use backend::{Settings, StoreConfig};
+#[doc(inline)]
+pub use checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Metadata, Phase, Record, Slot};
+pub use checkpoint_store::{
+    AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, MemberChange, Receipt,
 };
 pub use error::{Outcome, StoreError};
-pub use event::{AdmissionState, Observer, Silent, StoreEvent};
-pub use net::timers::Timers;
-pub use node::admission::Bootstrap;
+pub use guarantees::{Guarantee, Guarantees};
+#[doc(inline)]
 pub use node::{Node, NodeConfig, NodeError};
-pub use store::backend::{AnyOptions, Backend, Options, Settings, StoreConfig, backends, described};
-pub use store::config::{
-    Autopilot, Compression, ConfigError, Delivery, ElectionTimeout, Exchange, Payload, Site,
-};
-pub use store::survivor::{LogEnd, Survivor};
-pub use store::{
-    AnyStore, CheckpointStore, CheckpointStoreExt, Confirmation, Context, Guarantee, Guarantees,
-    MemberChange, Protocol, Receipt, Status, Store,
-};
-pub use support::supervisor::Supervisor;
+pub use status::Status;
+pub use support::{Epoch, NodeId};

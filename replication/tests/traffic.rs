@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Raft, RaftSubset};
-use replication::net::transport::{DatagramCount, Transport};
+use replication::blobs::Courier;
+use replication::config::{ElectionTimeout, Exchange, Payload};
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, until};
 use replication::{
-    Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Courier, ElectionTimeout, Epoch, Exchange, Metadata,
-    NodeId, Payload, Phase, Settings, Slot, StoreConfig,
+    Blob, Checkpoint, CheckpointId, CheckpointStoreExt, Epoch, Metadata, NodeId, Phase, Settings, Slot,
+    StoreConfig,
 };
 use tokio::time::Instant;
+use transport::{DatagramCount, Transport};
 
 const NODES: u64 = 10;
 const CHECKPOINT_BYTES: usize = 248_024;
@@ -42,7 +44,7 @@ fn nodes() -> BTreeSet<NodeId> {
     (1..=NODES).map(NodeId).collect()
 }
 
-fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreConfig {
+fn raft(options: impl Into<replication::backend::AnyOptions>, payload: Payload) -> StoreConfig {
     let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ELECTION_TIMEOUT)

@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use checkpoint_store::cluster::{ClusterFile, KeyFile, Ports};
 use replication::NodeId;
-use replication::net::transport::identity::{Identity, Plane};
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use rustix::process::{Pid, Signal, kill_process};
+use transport::identity::{Identity, Plane};
+use transport::quic::{QuicConfig, QuicTransport};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_checkpoint-store");
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,9 +2,9 @@
 
 use checkpoint_store::cluster::TrainerFile;
 use replication::NodeId;
-use replication::net::transport::Transport as _;
-use replication::net::transport::identity::{Identity, Plane};
-use replication::net::transport::quic::{ConnectFailure, QuicTransport};
+use transport::Transport as _;
+use transport::identity::{Identity, Plane};
+use transport::quic::{ConnectFailure, QuicTransport};
 
 use crate::hosts::{Hosts, wait_for};
 

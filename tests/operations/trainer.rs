@@ -9,14 +9,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use checkpoint_store::cluster::{Directory, TrainerFile};
 use checkpoint_store::flower::protocol;
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
-use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
-use replication::{BlobRef, Courier, Digest, NodeId};
+use replication::blobs::{BlobRef, Courier};
+use replication::{Digest, NodeId};
 use serde_json::json;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use transport::identity::Plane;
+use transport::quic::{QuicConfig, QuicTransport};
+use transport::{Class, Frame, Handler, Refusal, Transport};
 
 use crate::hosts::Hosts;
 

@@ -10,11 +10,11 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use node::link::{Routes, link_spec};
 use replication::NodeId;
-use replication::net::transport::channel::ChannelNetwork;
-use replication::net::transport::{Class, Frame, Handler, IdleTimeouts, Refusal, Transport};
 use schema::link::{Link, load};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use transport::channel::ChannelNetwork;
+use transport::{Class, Frame, Handler, IdleTimeouts, Refusal, Transport};
 
 use crate::rows;
 

@@ -86,6 +86,8 @@ fn top_level_modules_have_no_import_cycles() {
         ("../daemon/src", "cluster", "jobs"),
         ("../workloads/src", "leaderboard", "keyvalue"),
         ("../replication/src", "store", "blobs"),
+        ("../replication/storage/src", "writer", "database"),
+        ("../replication/transport/src", "quic", "frame"),
         ("../replication/protocols/raft/src", "joining", "proposer"),
         ("../replication/protocols/gossip/src", "writer", "core"),
         ("../replication/protocols/chitchat/src", "view", "node"),
@@ -121,6 +123,8 @@ fn sibling_files_have_no_import_cycles() {
         "../daemon/src",
         "../workloads/src",
         "../replication/src",
+        "../replication/storage/src",
+        "../replication/transport/src",
     ] {
         check_folders(&harness.join(folder), "crate");
     }
@@ -128,18 +132,7 @@ fn sibling_files_have_no_import_cycles() {
 
 #[test]
 fn each_layer_of_replication_uses_only_earlier_ones() {
-    let layers = [
-        "support",
-        "checkpoint",
-        "error",
-        "event",
-        "acknowledged",
-        "net",
-        "blobs",
-        "store",
-        "node",
-        "testkit",
-    ];
+    let layers = ["checkpoint", "error", "event", "acknowledged", "net", "blobs", "guarantees", "status", "checkpoint_store", "config", "protocol", "store", "backend", "node", "testkit"];
     let uses = uses_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../replication/src"), "crate");
     for (at, layer) in layers.iter().enumerate() {
         let later: Vec<_> =
@@ -200,6 +193,21 @@ fn a_build_of_the_daemon_reuses_the_dependencies_of_the_harness() {
         assert!(
             compiled_twice.is_empty(),
             "add the missing features to daemon/Cargo.toml: {compiled_twice:#?}"
+        );
+    }
+}
+
+#[test]
+fn the_quick_tests_reuse_the_dependencies_of_the_harness() {
+    // Criterion turns on a derive macro in the first of these, and both compile in seconds.
+    let compiled_again = ["zerocopy ", "ppv-lite86 ", "checkpoint-store"];
+    for edges in ["normal,build", "normal,no-proc-macro"] {
+        let for_tests = compiled_packages(&format!("{edges},dev"), &["--workspace"]);
+        let mut only_for_harness = &compiled_packages(edges, &[]) - &for_tests;
+        only_for_harness.retain(|package| !compiled_again.iter().any(|name| package.starts_with(name)));
+        assert!(
+            only_for_harness.is_empty(),
+            "add the tests' features to daemon/Cargo.toml: {only_for_harness:#?}"
         );
     }
 }

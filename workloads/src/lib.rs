@@ -72,10 +72,3 @@ pub mod federated;
 pub mod keyvalue;
 pub mod leaderboard;
 pub mod tensors;
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks `mutex`, even if a thread has panicked while holding it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -15,15 +15,16 @@ use protocols::{Gossip, Raft};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::net::transport::intercept::{Intercepted, Interceptor};
-use replication::net::transport::{Class, Frame, Handler, Transport, TransportError};
+use replication::config::{ElectionTimeout, Payload};
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::simulate;
 use replication::testkit::memory::MemoryCluster;
-use replication::{AnyStore, ElectionTimeout, NodeId, Payload, StoreConfig};
+use replication::{AnyStore, NodeId, StoreConfig};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use transport::channel::{ChannelNetwork, LinkSpec};
+use transport::intercept::{Intercepted, Interceptor};
+use transport::{Class, Frame, Handler, Transport, TransportError};
 use workloads::keyvalue::check::{Verdict, linearizable, staleness};
 use workloads::keyvalue::client::Settings;
 use workloads::keyvalue::history::{Ended, Kind, Log, Operation, Stage};
@@ -378,11 +379,7 @@ struct Misleading(Option<NodeId>);
 
 #[async_trait]
 impl Handler for Misleading {
-    async fn handle(
-        &self,
-        _from: NodeId,
-        request: Frame,
-    ) -> Result<Frame, replication::net::transport::Refusal> {
+    async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, transport::Refusal> {
         let _: Request = workloads::keyvalue::message::decode(request)?;
         Ok(workloads::keyvalue::message::encode(&Response::Redirect { leader: self.0 }))
     }

@@ -6,12 +6,11 @@ use std::sync::{Arc, OnceLock};
 
 use axum::http::Method;
 use clap::{ArgGroup, Args, Subcommand};
-use replication::net::transport::identity::generate_key;
 use tokio::sync::watch;
+use transport::identity::generate_key;
 
 use super::operate::name_uninformed_hosts;
 use super::{Connection, print_line};
-use crate::BadInput;
 use crate::cli::paths::own_path;
 use crate::client::{Client, RETRY_TIMEOUT};
 use crate::cluster::{ClusterFile, TrainerFile, Trainers};
@@ -22,7 +21,7 @@ use crate::flower::{
 };
 use crate::http::TrainerKey;
 use crate::jobs::JobName;
-use crate::view;
+use crate::{BadInput, view};
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Flower", group = ArgGroup::new("apps").args(["flower", "accept_runs"]))]

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
-use replication::net::transport::identity::PrivateKey;
-use replication::{Bootstrap, NodeId};
+use replication::NodeId;
+use replication::node::Bootstrap;
 use tokio::sync::OnceCell;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use transport::identity::PrivateKey;
 
 use super::paths::{check_own, own_path};
 use super::{CLUSTER_FILE, print_line};

@@ -15,14 +15,14 @@ use clap::Args;
 use common::child::tie_to_parent;
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::net::transport::identity::{self, generate_key};
-use replication::support::private;
 use rustix::process::{Pid, Signal, kill_process};
+use support::private;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use transport::identity::{self, generate_key};
 
 use super::terminal::print_verbatim;
 use super::{CLUSTER_FILE, EXIT_FAILED, print_line, run, stop_signal};

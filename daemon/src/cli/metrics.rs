@@ -9,8 +9,8 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 
 use anyhow::Context as _;
-use replication::support::private;
 use serde::Deserialize;
+use support::private;
 
 use crate::client::Client;
 use crate::jobs::{Attendance, JobName, Metrics, Outcome, Source, Step};

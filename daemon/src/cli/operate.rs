@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::http::Method;
 use clap::{Args, Subcommand};
-use replication::net::transport::identity::generate_key;
 use tokio::time::{Instant, sleep, timeout};
+use transport::identity::generate_key;
 
 use super::{CLUSTER_FILE, Connection, EXIT_FAILED, EXIT_UNAVAILABLE, print_json, print_line};
 use crate::BadInput;

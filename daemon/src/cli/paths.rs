@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use common::user::User;
-use replication::support::private;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use support::private;
 
 use crate::BadInput;
 use crate::client::{OWNER_VARIABLE, is_trusted};

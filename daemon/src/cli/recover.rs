@@ -6,9 +6,11 @@ use anyhow::{Context as _, bail};
 use axum::http::Method;
 use clap::Args;
 use futures_util::FutureExt as _;
+use replication::NodeId;
 use replication::node::recover::preview;
-use replication::{NodeId, StorageError, Survivor};
+use replication::store::Survivor;
 use serde_json::json;
+use storage::StorageError;
 use tokio::time::sleep;
 
 use super::host::HostArgs;

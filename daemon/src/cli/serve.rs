@@ -14,29 +14,28 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use http_server::Access;
 use http_server::peer::listener_uid;
-use replication::net::transport::identity::{IdentityError, PrivateKey, generate_key};
-use replication::{Bootstrap, NodeId};
+use replication::NodeId;
+use replication::node::Bootstrap;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
+use transport::identity::{IdentityError, PrivateKey, generate_key};
 
 use super::flower::{FlowerArgs, announce_work_dir, run_beside};
 use super::host::HostArgs;
 use super::terminal::Stderr;
 use super::{CLUSTER_FILE, ignore_trainer_signals, print_line, stop_signal};
-use crate::BadInput;
 use crate::cli::paths::{check_own, create_own_dir, own_path};
 use crate::cluster::key::{exposure_warning, leftover_warning};
 use crate::cluster::{AddressList, ClusterFile, Directory, KeyFile, Roster, TrainerFile, Trainers};
 use crate::daemon::{Daemon, Exit};
-use crate::durable;
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps, WORK_DIR};
 use crate::http::{DEFAULT_PORT, Endpoint, Monitor};
+use crate::{BadInput, durable};
 
 /// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
 /// connections, because the daemon logs each such problem once, with a remedy.
-const DEFAULT_LOG: &str =
-    "warn,openraft=off,quinn_udp=off,replication::net::transport::quic=error,checkpoint_store=info";
+const DEFAULT_LOG: &str = "warn,openraft=off,quinn_udp=off,transport::quic=error,checkpoint_store=info";
 const IO_THREADS: usize = 2;
 /// Together with those of the API, they leave the store room within the usual limit of 1024 open files.
 const MAX_MONITOR_CONNECTIONS: usize = 256;

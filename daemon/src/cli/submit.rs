@@ -103,7 +103,7 @@ impl SubmitArgs {
 
     /// Queues the app, and returns the name of its job.
     async fn queue(&self, client: &Client, package: &Package) -> anyhow::Result<JobName> {
-        let random = replication::net::transport::identity::secret()?;
+        let random = transport::identity::secret()?;
         let id = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
         let bar = progress_bar();
         let send = async |job: &JobName, replaces: bool| {

@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use replication::net::transport::identity::Plane;
 use serde::{Deserialize, Serialize};
+use transport::identity::Plane;
 
 const MAX_ADDRESSES: usize = 8;
 const TCP_PREFIX: &str = "tcp://";

@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::net::transport::{Class, Frame};
 use tokio::time::timeout;
+use transport::{Class, Frame};
 
 use super::{Cluster, Directory, Trainers};
-use crate::{lock, rpc};
+use crate::rpc;
 
 /// How often a host looks whether the voters have changed. That causes no traffic.
 const VOTERS_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ impl Directory {
 impl Cluster {
     pub(crate) fn directory(&self) -> Directory {
         let log = self.jobs().map(|jobs| jobs.log_end()).unwrap_or_default();
-        let roster = lock(&self.applied);
+        let roster = self.applied.lock();
         let listed = Directory::from(&*roster);
 
         // A host that was replaced never hears that its successor has finished joining, except from the log.

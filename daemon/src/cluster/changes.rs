@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use replication::net::transport::identity::PublicKey;
+use replication::checkpoint::Holders;
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Holders, Metadata, Node, NodeId, Slot,
-    StoreError,
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, Node, NodeId, Slot, StoreError,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
+use transport::identity::PublicKey;
 
 use super::{AddressList, Cluster, Host, REQUEST_TAG, Request, Roster};
 use crate::Error;

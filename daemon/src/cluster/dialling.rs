@@ -1,7 +1,7 @@
 //! Turns addresses into the targets that hosts and trainers dial, and explains why none of them was reached.
 
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{ConnectFailure, Target, Via};
+use transport::identity::Plane;
+use transport::quic::{ConnectFailure, Target, Via};
 
 use super::{AddressList, Ports, ProxySettings};
 use crate::BadInput;

@@ -7,8 +7,8 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use replication::NodeId;
-use replication::net::transport::identity::{PublicKey, PublicKeys};
 use serde::{Deserialize, Serialize};
+use transport::identity::{PublicKey, PublicKeys};
 
 use super::{AddressList, Host, Ports, Roster};
 

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::future::join_all;
-use replication::net::transport::Transport;
-use replication::net::transport::identity::{Identity, Plane};
-use replication::net::transport::quic::{ConnectFailure, Peers, QuicConfig, QuicTransport};
+use replication::NodeId;
 use replication::node::Addresses;
-use replication::{LogEnd, NodeId};
+use replication::protocol::LogEnd;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use transport::Transport;
+use transport::identity::{Identity, Plane};
+use transport::quic::{ConnectFailure, Peers, QuicConfig, QuicTransport};
 
 use super::catch_up::Poll;
 use super::dialling::Dialler;

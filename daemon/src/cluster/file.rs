@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use common::user::is_own_or_root;
-use replication::net::transport::identity::{self, PublicKey};
 use replication::{Digest, NodeId};
 use serde::Deserialize;
+use transport::identity::{self, PublicKey};
 
 use super::{Host, Ports, Roster, StoreOptions, Trainers, options};
 use crate::BadInput;

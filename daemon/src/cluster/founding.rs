@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{HANDSHAKE_TIMEOUT, MAX_OUTAGE_BACKOFF, QuicTransport};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use transport::identity::Plane;
+use transport::quic::{HANDSHAKE_TIMEOUT, MAX_OUTAGE_BACKOFF, QuicTransport};
 
 use super::survey::CONNECT_TIME;
 use super::{Cluster, Reminder};

@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::store::settings::majority_of;
+use replication::protocol::majority_of;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use replication::NodeId;
-use replication::net::transport::identity::PrivateKey;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use serde::{Deserialize, Serialize};
+use transport::identity::PrivateKey;
 
 use super::file::{FORMAT, check_format, parse_file, write_private};
 use super::{Host, Roster, TrainerFile};

@@ -44,16 +44,17 @@ pub(crate) mod wifi;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
-use replication::net::transport::identity::PrivateKey;
-use replication::net::transport::{Frame, Handler, Refusal};
+use parking_lot::Mutex;
 use replication::node::{Addresses, Planes};
 use replication::{Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use transport::identity::PrivateKey;
+use transport::{Frame, Handler, Refusal};
 
 pub use self::address::{Address, AddressList, Ports};
 pub(crate) use self::changes::Operation;
@@ -71,9 +72,9 @@ pub(crate) use self::recovery::{RecoveryPlan, Salvage};
 pub use self::reminder::Reminder;
 pub use self::roster::{Host, MAX_HOSTS, Roster, Trainers};
 pub use self::trainer::TrainerFile;
+use crate::Error;
 use crate::jobs::{self, Jobs, Readiness};
 use crate::rpc::{self, Reply, reply};
-use crate::{Error, lock};
 
 /// The byte that marks a request between daemons as a cluster request, such as a status poll or a membership
 /// change. The receiver uses the tag to pick the handler.
@@ -274,7 +275,7 @@ impl Cluster {
 #[async_trait]
 impl Handler for Cluster {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let is_member = lock(&self.applied).host(from).is_some();
+        let is_member = self.applied.lock().host(from).is_some();
         match (request.tag, self.jobs(), self.application.get()) {
             (Directory::TAG, ..) => Ok(self.directory().response()),
             // Pass other requests from training-only machines to the application. This arm comes first, so that

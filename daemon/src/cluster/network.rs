@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{Peers, QuicTransport};
 use replication::node::Addresses;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
+use transport::identity::Plane;
+use transport::quic::{Peers, QuicTransport};
 
 use super::dialling::{distinct, udp_targets};
 use super::{Address, AddressList, Cluster, Host, Operation, Ports, Roster};
-use crate::{Error, lock};
+use crate::Error;
 
 /// The pause before a change of address is requested again, or a TCP port is bound again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,7 +90,7 @@ impl Cluster {
     /// Makes the transports use `roster`, unless they have a newer one.
     pub(super) fn apply(&self, roster: &Roster) -> Result<(), Error> {
         {
-            let mut applied = lock(&self.applied);
+            let mut applied = self.applied.lock();
             if roster.position() <= applied.position() {
                 return Ok(());
             }
@@ -106,7 +106,7 @@ impl Cluster {
 
     /// Configures the transports with the current peers and keys.
     pub(crate) fn connect(&self) -> Result<(), Error> {
-        let roster = lock(&self.applied);
+        let roster = self.applied.lock();
         if roster.host(self.local.node).is_none() {
             return Ok(());
         }

@@ -4,10 +4,12 @@
 
 use std::fmt;
 
-use replication::store::settings::{Conditions, InvalidSetting, exact_ms};
-use replication::support::options::OptionValues;
-use replication::{Backend, Delivery, Settings};
+use replication::Settings;
+use replication::backend::Backend;
+use replication::config::{Conditions, Delivery, InvalidSetting};
 use serde::{Deserialize, Serialize};
+use support::duration::exact_ms;
+use support::options::OptionValues;
 use toml::{Table, Value};
 
 /// The keys of the table. Each is the name of a store option with underscores, followed by the unit of its

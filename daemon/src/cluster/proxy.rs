@@ -7,7 +7,7 @@ use std::ffi::OsString;
 
 use axum::http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
-use replication::net::transport::quic::Proxy;
+use transport::quic::Proxy;
 
 use crate::BadInput;
 

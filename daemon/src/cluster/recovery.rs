@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use replication::{LogEnd, NodeId, Survivor};
+use replication::NodeId;
+use replication::protocol::LogEnd;
+use replication::store::Survivor;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

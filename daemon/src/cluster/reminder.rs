@@ -6,8 +6,8 @@
 use std::fmt;
 
 use replication::NodeId;
-use replication::net::transport::identity::PrivateKey;
 use serde::{Deserialize, Serialize};
+use transport::identity::PrivateKey;
 
 /// Its text form is a DNS label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use common::flower::{MAX_TRAINERS, TRAINER_BASE};
 use replication::NodeId;
-use replication::net::transport::identity::{Identity, PrivateKey, PublicKey, PublicKeys, Revoked};
 use serde::{Deserialize, Serialize};
+use transport::identity::{Identity, PrivateKey, PublicKey, PublicKeys, Revoked};
 use utoipa::ToSchema;
 
 use super::{Address, AddressList, Ports, Reminder};

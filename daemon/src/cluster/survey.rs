@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::ConnectFailure;
-use replication::node::admission::ClusterId;
-use replication::{LogEnd, NodeId};
+use replication::NodeId;
+use replication::node::ClusterId;
+use replication::protocol::LogEnd;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
+use transport::identity::Plane;
+use transport::quic::ConnectFailure;
 
 use super::catch_up::Poll;
 use super::dialling::{Dialler, udp_targets};
@@ -20,7 +21,7 @@ use super::{
     TrainerStatus, Trainers, Unreplicated,
 };
 use crate::jobs::Catalog;
-use crate::{lock, rpc};
+use crate::rpc;
 
 /// Pause between status polls of a healthy cluster. A lost connection or a leader change triggers a poll
 /// earlier.
@@ -268,7 +269,7 @@ impl Cluster {
     }
 
     fn page_of(&self, host: &Host, report: Option<&Report>) -> Option<String> {
-        let mut pages = lock(&self.pages);
+        let mut pages = self.pages.lock();
         pages.extend(report.map(|report| (host.node, report.page)));
         host.current_address().url_of((*pages.get(&host.node)?)?)
     }

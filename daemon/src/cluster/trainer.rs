@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use replication::net::transport::identity::{Identity, PrivateKey, PublicKey};
 use serde::{Deserialize, Serialize};
+use transport::identity::{Identity, PrivateKey, PublicKey};
 
 use super::file::{FORMAT, parse_file, write_private};
 use super::{ClusterFile, Directory, Trainers};

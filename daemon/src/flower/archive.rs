@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use replication::{Blobs, PinnedBlob};
+use replication::blobs::{Blobs, PinnedBlob};
 
 use crate::Error;
 use crate::jobs::{BASE_FILE, REPLAY_FOLDER};
@@ -20,7 +20,7 @@ const FEW_FILES: usize = 32;
 /// The free space that is left for this many checkpoints, for the messages of a round and the retained checkpoints.
 const RESERVED_CHECKPOINTS: u64 = 8;
 /// The kept files must leave room for the model within the store's limit on one checkpoint.
-const MAX_KEPT_BYTES: u64 = replication::MAX_CHECKPOINT_BYTES / 2;
+const MAX_KEPT_BYTES: u64 = replication::checkpoint::MAX_CHECKPOINT_BYTES / 2;
 /// The limit in a store without a disk, where each checkpoint has its own copy of the kept files.
 const MAX_KEPT_BYTES_IN_MEMORY: u64 = 8 << 20;
 

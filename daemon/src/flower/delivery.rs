@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::net::transport::Transport;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+use transport::Transport;
 
 use crate::Error;
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use replication::FileEntry;
+use replication::checkpoint::FileEntry;
 
 use super::omit::{self, Reason};
 use crate::cluster::ClusterFile;

@@ -8,20 +8,22 @@
 //! | the replies of its ClientApp | [`ask_for_reply`] and [`fetch_arrays`]: their size |
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::net::transport::frame::Header;
-use replication::net::transport::{Budget, Class, Frame, Handler, Lane, Refusal, Transport, TransportError};
-use replication::{BlobRef, Courier, Digest, NodeId, PinnedBlob};
+use parking_lot::Mutex;
+use replication::blobs::{BlobRef, Courier, PinnedBlob};
+use replication::{Digest, NodeId};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
+use transport::frame::Header;
+use transport::{Budget, Class, Frame, Handler, Lane, Refusal, Transport, TransportError};
 
 use super::protocol::{Letter, Presence, REQUEST_TAG, Request};
 use crate::cluster::{Directory, Trainers};
 use crate::view::{name_of, size};
-use crate::{Error, lock, rpc};
+use crate::{Error, rpc};
 
 /// An honest trainer has two connections, and more only while it reconnects. It downloads eight pieces at a time.
 const BUDGET: Budget = Budget { connections: 6, requests: 8, timeout: Duration::from_secs(30) };
@@ -110,7 +112,7 @@ pub(super) struct Downloads(Mutex<BTreeMap<NodeId, u64>>);
 impl Downloads {
     /// Gives `trainer` a new budget, because it has a new message.
     pub(super) fn renew(&self, trainer: NodeId) {
-        lock(&self.0).remove(&trainer);
+        self.0.lock().remove(&trainer);
     }
 
     /// Answers a request of `trainer` for a part of one of the `readable` blobs.
@@ -138,7 +140,7 @@ impl Downloads {
     }
 
     fn charge(&self, trainer: NodeId, bytes: u64) -> u64 {
-        let mut downloads = lock(&self.0);
+        let mut downloads = self.0.lock();
         let total = downloads.entry(trainer).or_default();
         *total += bytes;
         *total

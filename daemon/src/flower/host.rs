@@ -1,9 +1,11 @@
 //! What the runs of the ServerApp on this host share.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use replication::{Courier, Digest, NodeId};
+use parking_lot::Mutex;
+use replication::blobs::Courier;
+use replication::{Digest, NodeId};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
@@ -13,7 +15,7 @@ use super::worker::Worker;
 use super::{App, Observer, Participants};
 use crate::cluster::Log;
 use crate::jobs::Jobs;
-use crate::{Error, lock, rpc};
+use crate::{Error, rpc};
 
 /// A node may fetch the model arrays of this many of its most recent messages. It needs two: the current
 /// message, and the previous one as the base for delta compression.
@@ -51,7 +53,7 @@ impl Host {
 
     pub(super) fn record_sent(&self, node: NodeId, digest: Digest) {
         self.downloads.renew(node);
-        let mut sent = lock(&self.sent);
+        let mut sent = self.sent.lock();
         let digests = sent.entry(node).or_default();
         digests.retain(|other| *other != digest);
         digests.push_back(digest);
@@ -61,7 +63,7 @@ impl Host {
     /// Returns the digests of the arrays that `node` may read: none once it was removed.
     pub(super) fn sent_to(&self, node: NodeId) -> VecDeque<Digest> {
         let is_member = self.participants.borrow().nodes.contains(&node);
-        lock(&self.sent).get(&node).filter(|_| is_member).cloned().unwrap_or_default()
+        self.sent.lock().get(&node).filter(|_| is_member).cloned().unwrap_or_default()
     }
 
     /// Returns the blobs that `trainer` may download: the arrays of its recent messages, and the submitted app.

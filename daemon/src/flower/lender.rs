@@ -7,19 +7,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use common::user::own_uid;
 use futures_util::TryStreamExt as _;
-use replication::net::transport::identity::secret;
-use replication::{Digest, PinnedBlob};
+use parking_lot::Mutex;
+use replication::Digest;
+use replication::blobs::PinnedBlob;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-
-use crate::lock;
+use transport::identity::secret;
 
 /// Pause after a connection could not be accepted, as when too many files are open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -59,7 +59,7 @@ impl Lender {
         file: Range<u64>,
         has_room_for: impl Fn(u64) -> bool,
     ) -> Option<u64> {
-        let Loans { last_id, files } = &mut *lock(&self.loans);
+        let Loans { last_id, files } = &mut *self.loans.lock();
         let lent = files.values().map(|(_, range)| range).chain([&file]);
         let lent_bytes: u64 = lent.map(|range| range.end - range.start).sum();
         if !has_room_for(lent_bytes) {
@@ -96,11 +96,11 @@ async fn serve(socket: UnixStream, loans: Arc<Mutex<Loans>>) -> anyhow::Result<(
         let offset = socket.read_u64().await?;
         let length = socket.read_u64().await?;
         if length == 0 {
-            lock(&loans).files.remove(&id);
+            loans.lock().files.remove(&id);
             continue;
         }
 
-        let (folder, file) = lock(&loans).files.get(&id).cloned().context("the loan has ended")?;
+        let (folder, file) = loans.lock().files.get(&id).cloned().context("the loan has ended")?;
         ensure!(offset.saturating_add(length) <= file.end - file.start, "the file is shorter");
         let start = file.start + offset;
         let mut chunks = pin!(folder.read(start..start + length));
@@ -112,7 +112,8 @@ async fn serve(socket: UnixStream, loans: Arc<Mutex<Loans>>) -> anyhow::Result<(
 
 #[cfg(test)]
 mod tests {
-    use replication::{Blob, Blobs};
+    use replication::Blob;
+    use replication::blobs::Blobs;
 
     use super::*;
 

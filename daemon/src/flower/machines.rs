@@ -1,15 +1,15 @@
 //! What the machines of a session are doing, for operators.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use replication::NodeId;
 
 use super::delivery::Contacts;
 use super::name_of;
 use super::protocol::{DECLINES, Presence};
 use crate::jobs::{Machine, MachineState};
-use crate::lock;
 
 /// For each node, whether its ClientApp is ready, or the error if the node did not answer. A node has no
 /// entry until the first request to it completes.
@@ -26,18 +26,18 @@ pub(super) struct Training {
 impl Training {
     /// Counts `node` as training until the result is dropped.
     pub(super) fn begin(&self, node: NodeId) -> Arc<()> {
-        lock(&self.requests).entry(node).or_default().clone()
+        self.requests.lock().entry(node).or_default().clone()
     }
 
     /// Sets the escaped warning of `node`, and returns whether it has changed.
     pub(super) fn set_warning(&self, node: NodeId, warning: Option<&str>) -> bool {
-        let before = lock(&self.warnings).insert(node, warning.map(String::from));
+        let before = self.warnings.lock().insert(node, warning.map(String::from));
         before.flatten().as_deref() != warning
     }
 
     /// Describes the nodes in `presences` that are meant to train.
     pub(super) fn describe(&self, presences: &Presences, contacts: &Contacts) -> Vec<Machine> {
-        let requests = lock(&self.requests);
+        let requests = self.requests.lock();
         let describe = |(node, presence): (&NodeId, &Result<Presence, String>)| {
             let is_training = requests.get(node).is_some_and(|count| Arc::strong_count(count) > 1);
             let (state, reason) = match presence {
@@ -55,7 +55,7 @@ impl Training {
                 Ok(Presence::Broken(reason)) => (MachineState::Broken, Some(reason.clone())),
                 Err(reason) => (MachineState::Unreachable, Some(reason.clone())),
             };
-            let warning = lock(&self.warnings).get(node).cloned().flatten();
+            let warning = self.warnings.lock().get(node).cloned().flatten();
             Some(Machine { warning, ..Machine::new(name_of(*node), state, reason.as_deref()) })
         };
         presences.iter().filter_map(describe).collect()

@@ -54,10 +54,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use replication::net::transport::{Frame, Handler, Refusal};
-use replication::{Courier, NodeId};
+use replication::NodeId;
+use replication::blobs::Courier;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use transport::{Frame, Handler, Refusal};
 
 pub use self::app::{App, Environment, Options};
 pub use self::config::RunConfig;
@@ -74,7 +75,7 @@ use self::worker::Worker;
 use crate::cluster::Log;
 use crate::jobs::Jobs;
 use crate::view::name_of;
-use crate::{BadInput, lock, rpc};
+use crate::{BadInput, rpc};
 
 /// The apps that a machine runs.
 #[derive(Debug)]
@@ -254,7 +255,7 @@ impl Handler for Runtime {
         // The worker refuses a server whose lease is outdated.
         if reply.is_ok() {
             readers.iter().for_each(|(trainer, _)| host.downloads.renew(*trainer));
-            lock(&host.sent).extend(readers);
+            host.sent.lock().extend(readers);
         }
         Ok(rpc::encode(protocol::REQUEST_TAG, &reply))
     }

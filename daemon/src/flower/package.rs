@@ -13,8 +13,9 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
-use replication::support::private;
-use replication::{FileEntry, FileKind, PinnedBlob};
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::{FileEntry, FileKind};
+use support::private;
 
 use super::app::{App, Environment, Options, Project};
 use super::files::{self, Fingerprints, Listing, Origin, PROJECT_FILE};

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use futures_util::TryStreamExt as _;
-use replication::{Blobs, FileEntry, PinnedBlob};
+use replication::blobs::{Blobs, PinnedBlob};
+use replication::checkpoint::FileEntry;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
-use replication::{BlobRef, Digest, Epoch, NodeId};
+use replication::blobs::BlobRef;
+use replication::{Digest, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{RunConfig, Settings};

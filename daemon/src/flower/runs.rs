@@ -8,10 +8,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::net::transport::{Frame, Handler, Refusal};
-use replication::{Courier, Epoch, NodeId, PinnedBlob};
+use replication::blobs::{Courier, PinnedBlob};
+use replication::{Epoch, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
+use transport::{Frame, Handler, Refusal};
 
 use super::app::{App, Environment};
 use super::package::install;

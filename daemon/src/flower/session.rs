@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::Transfer;
-use replication::{BlobRef, Blobs, NodeId, PinnedBlob, Timers};
+use parking_lot::Mutex;
+use replication::NodeId;
+use replication::blobs::{BlobRef, Blobs, PinnedBlob, Transfer};
+use replication::net::Timers;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -26,9 +28,9 @@ use super::protocol::{DECLINES, FromPython, Letter, NoReplyCause, Outgoing, Pres
 use super::sharing::{Plan, Prefetched, Sharing};
 use super::worker::fetch;
 use super::{Event, Participants, inputs, name_of};
+use crate::Error;
 use crate::cluster::Trainers;
 use crate::jobs::{Fence, Release};
-use crate::{Error, lock};
 
 /// Before a session starts the ServerApp, it asks each node whether its ClientApp is ready, and waits this
 /// long for the answers. The timeout is extended on links with long round-trip times.
@@ -166,7 +168,7 @@ pub(super) async fn run(
 ) -> Ending {
     let Process { mut group, reader, writer, output, .. } = process;
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
-    let predecessor = *lock(&host.worker.last_server);
+    let predecessor = *host.worker.last_server.lock();
     let reconnect_timeout = Duration::from_secs(host.app.options.settings.reconnect_timeout_s.into());
     let contacts = Contacts::new(host.jobs.node().planes.learning.clone(), reconnect_timeout);
     let session = Arc::new(Session {
@@ -590,7 +592,7 @@ impl Session {
     async fn watch_disks(&self) -> Infallible {
         loop {
             let free_bytes = self.host.jobs.least_free_bytes().await;
-            *lock(&self.free_bytes) = free_bytes;
+            *self.free_bytes.lock() = free_bytes;
             sleep(FREE_SPACE_INTERVAL).await;
         }
     }
@@ -630,7 +632,7 @@ impl Session {
                     self.retry(|| jobs.commit_with(job, Fence::Lease(self.token), folder.clone(), options))
                         .await?;
                     failures.reached(Some(round));
-                    let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
+                    let room_bytes = archive.room_bytes(*self.free_bytes.lock());
                     self.send(ToPython::Saved { room_bytes }, None).await;
                 }
                 (FromPython::ListRounds, _) => {

@@ -12,20 +12,20 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::Transfer;
-use replication::{BlobRef, NodeId};
+use parking_lot::Mutex;
+use replication::NodeId;
+use replication::blobs::{BlobRef, Transfer};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::host::Host;
 use super::name_of;
 use super::protocol::Request;
-use crate::lock;
 
 /// Smaller arrays are not worth the two extra round trips.
 const MIN_BYTES: u64 = 1024 * 1024;
@@ -86,7 +86,7 @@ impl Sharing {
         let now = Instant::now();
         let is_connected = |node: &NodeId| connected.borrow().contains(node);
         hosts
-            .retain(|host| is_connected(host) && lock(&self.resting).get(host).is_none_or(|end| *end <= now));
+            .retain(|host| is_connected(host) && self.resting.lock().get(host).is_none_or(|end| *end <= now));
         trainers.retain(|trainer| is_connected(trainer) && !self.host.has_sent(*trainer, arrays.digest));
         trainers.sort_unstable();
         trainers.dedup();
@@ -144,7 +144,7 @@ impl Sharing {
 
         for (helper, _) in served.iter().filter(|(_, served)| !served.load(Ordering::Relaxed)) {
             let rest = started.elapsed() * REST_FACTOR;
-            lock(&self.resting).insert(*helper, Instant::now() + rest);
+            self.resting.lock().insert(*helper, Instant::now() + rest);
             let name = name_of(*helper);
             let seconds = rest.as_secs();
             (self.host.log)(format!(

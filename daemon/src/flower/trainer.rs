@@ -11,12 +11,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{Peers, QuicConfig, QuicTransport};
-use replication::net::transport::{Frame, Handler, Refusal, Transport as _};
-use replication::{Courier, NodeId};
+use replication::NodeId;
+use replication::blobs::Courier;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use transport::identity::Plane;
+use transport::quic::{Peers, QuicConfig, QuicTransport};
+use transport::{Frame, Handler, Refusal, Transport as _};
 
 use super::process::{Process, Role};
 use super::protocol::Request;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::net::transport::{Refusal, Transport};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
+use transport::{Refusal, Transport};
 
 use crate::cluster::{Answers, Directory};
 use crate::rpc;

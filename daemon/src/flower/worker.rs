@@ -2,16 +2,18 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, OptionFuture, Shared};
-use replication::net::transport::{Frame, Handler, Refusal};
-use replication::{BlobRef, Courier, NodeId, PinnedBlob};
+use parking_lot::Mutex;
+use replication::NodeId;
+use replication::blobs::{BlobRef, Courier, PinnedBlob};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
+use transport::{Frame, Handler, Refusal};
 
 use super::config::summarize;
 use super::files::is_source;
@@ -20,7 +22,7 @@ use super::protocol::{Code, FromPython, Letter, MAX_ARRAY_BYTES, Presence, REQUE
 use super::{App, Event, Observer, RunConfig, name_of};
 use crate::cluster::Log;
 use crate::rpc::{self, Reply, reply};
-use crate::{BadInput, Error, lock};
+use crate::{BadInput, Error};
 
 /// Capacity of the ClientApp's message queue. It can be small, because a ServerApp sends a node only one
 /// message at a time. Several messages are queued only after a failover, when some are left from an earlier
@@ -148,7 +150,7 @@ impl Worker {
         match request {
             Request::Watch { token, code, run_config, known, .. } => {
                 self.watchers.send_modify(|tokens| tokens.push(token));
-                *lock(&self.last_server) = Some(from);
+                *self.last_server.lock() = Some(from);
                 let _watcher = Watcher(&self.watchers, token);
 
                 let difference = self.difference(&code, &run_config);
@@ -210,7 +212,7 @@ impl Worker {
             ),
             None => format!("{server} runs the ServerApp of job {job}"),
         };
-        if std::mem::replace(&mut *lock(&self.announced), line.clone()) != line {
+        if std::mem::replace(&mut *self.announced.lock(), line.clone()) != line {
             (self.log)(line);
         }
     }
@@ -366,7 +368,7 @@ impl Worker {
             // The exception may have left the process unusable, as a CUDA error does.
             Ok((reply, Some(traceback))) => {
                 let is_new =
-                    std::mem::replace(&mut *lock(&self.last_traceback), traceback.clone()) != traceback;
+                    std::mem::replace(&mut *self.last_traceback.lock(), traceback.clone()) != traceback;
                 (self.log)(match is_new {
                     true => format!("the ClientApp failed, and gets a new process:\n{traceback}"),
                     false => "the ClientApp failed again with the same error, and gets a new process".into(),

@@ -21,7 +21,7 @@ mod unpack;
 use std::io::{self, Read};
 use std::path::Path;
 
-use replication::support::private;
+use support::private;
 
 pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, OWN_FILES};

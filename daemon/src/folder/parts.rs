@@ -3,9 +3,9 @@
 use std::io::{self, BufWriter, Read};
 use std::path::{Path, PathBuf};
 
-use replication::support::private;
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
+use support::private;
 
 use super::unpack::incomplete;
 use super::{Hashing, PIECE_BYTES};

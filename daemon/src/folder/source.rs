@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use indicatif::ProgressBar;
-use replication::{FileEntry, FileKind, Paths};
+use replication::checkpoint::{FileEntry, FileKind, Paths};
 
 use super::capture::{Captured, capture};
 use super::listing::{Listing, is_log};

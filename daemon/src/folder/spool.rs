@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Read, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::ensure;
-use replication::{FileEntry, Paths};
+use replication::checkpoint::{FileEntry, Paths};
 
 use super::{PIECE_BYTES, Source, tar};
 

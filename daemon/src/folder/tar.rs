@@ -4,7 +4,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use replication::{FileEntry, FileKind};
+use replication::checkpoint::{FileEntry, FileKind};
 use tar::{Builder, Entry, EntryType, Header};
 
 use super::{Exclude, NANOS_PER_SECOND};

@@ -6,9 +6,9 @@ use std::io::{self, BufWriter, Read};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use replication::support::private;
-use replication::{FileEntry, FileKind, Paths};
+use replication::checkpoint::{FileEntry, FileKind, Paths};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use support::private;
 
 use super::{NANOS_PER_SECOND, PIECE_BYTES, tar};
 

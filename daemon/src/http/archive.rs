@@ -6,7 +6,8 @@ use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, stream};
-use replication::{PinnedBlob, StoreError, Upload};
+use replication::StoreError;
+use replication::blobs::{PinnedBlob, Upload};
 use tar::Archive;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -1,6 +1,6 @@
 //! Logs who has asked for each administrative change, and its outcome.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Extension;
 use axum::body::Body;
@@ -10,12 +10,12 @@ use axum::middleware::Next;
 use axum::response::Response;
 use common::user::User;
 use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
 
 use super::JSON;
 use super::extract::{Code, Problem, has_content_type};
 use crate::cluster::Log;
 use crate::error::error_line;
-use crate::lock;
 
 const MAX_BODY_BYTES: usize = 300;
 
@@ -34,7 +34,7 @@ struct Change {
 impl Drop for Change {
     fn drop(&mut self) {
         let Some(outcome) = &self.outcome else { return };
-        let request = format!("{} {}", self.request, String::from_utf8_lossy(&lock(&self.body)));
+        let request = format!("{} {}", self.request, String::from_utf8_lossy(&self.body.lock()));
         (self.log)(format!("user {}: {}: {}", self.user, error_line(&request), error_line(outcome)));
     }
 }
@@ -82,7 +82,7 @@ fn is_administrative(request: &Request) -> bool {
 
 fn copy_start(body: Body, start: Arc<Mutex<Vec<u8>>>) -> Body {
     Body::from_stream(body.into_data_stream().inspect_ok(move |piece| {
-        let mut start = lock(&start);
+        let mut start = start.lock();
         let left_bytes = MAX_BODY_BYTES - start.len();
         start.extend(piece.iter().filter(|byte| !byte.is_ascii_whitespace()).take(left_bytes));
     }))

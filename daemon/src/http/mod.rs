@@ -23,7 +23,7 @@ mod plot;
 mod runs;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
@@ -35,6 +35,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::{StreamExt as _, stream};
 pub use http_server::Endpoint;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
@@ -47,7 +48,6 @@ pub(crate) use self::extract::{Code, Problem};
 pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
 use crate::cluster::{Cluster, Log};
 use crate::jobs::Readiness;
-use crate::lock;
 
 /// The default TCP port of the HTTP interface.
 pub const DEFAULT_PORT: u16 = 9465;
@@ -131,7 +131,7 @@ pub(crate) struct Monitor(Arc<Mutex<Option<Router>>>);
 
 impl Monitor {
     pub(crate) fn show(&self, cluster: Option<Arc<Cluster>>) {
-        *lock(&self.0) = cluster.map(monitoring);
+        *self.0.lock() = cluster.map(monitoring);
     }
 
     pub(crate) fn router(&self) -> Router {
@@ -140,7 +140,7 @@ impl Monitor {
 
     async fn forward(State(monitor): State<Self>, request: Request) -> Result<Response, Problem> {
         let routes =
-            lock(&monitor.0).clone().ok_or_else(|| Problem::new(Code::NotReady, "the node is starting"))?;
+            monitor.0.lock().clone().ok_or_else(|| Problem::new(Code::NotReady, "the node is starting"))?;
         let Ok(response) = routes.oneshot(request).await;
         Ok(response)
     }

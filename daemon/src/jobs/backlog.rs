@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use replication::{Epoch, PinnedBlob};
+use replication::Epoch;
+use replication::blobs::PinnedBlob;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -326,7 +327,8 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use replication::{Blob, Blobs};
+    use replication::Blob;
+    use replication::blobs::Blobs;
 
     use super::*;
     use crate::jobs::Retention;

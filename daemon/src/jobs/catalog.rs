@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
-use replication::{CheckpointId, Digest, Epoch, Holders, Metadata, NodeId, PinnedBlob, RETAIN_KEY, Record};
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::{Holders, RETAIN_KEY};
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, Record};
 use serde::{Deserialize, Serialize};
 
 use super::JobName;

@@ -2,10 +2,11 @@
 //! while the process waits for the lease or holds it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
+use parking_lot::Mutex;
 use replication::Slot;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -17,8 +18,8 @@ use super::catalog::Catalog;
 use super::expiry::delays_takeover;
 use super::lease::{Claim, Claims, LeaseState, RELEASED, Release};
 use super::machines::Lister;
+use crate::Error;
 use crate::error::error_line;
-use crate::{Error, lock};
 
 /// Prefix of the reason given when a lease ends because of its progress timeout.
 pub(crate) const NO_PROGRESS: &str = "the training program made no progress";
@@ -243,7 +244,7 @@ impl LocalClaims {
 
     pub(super) fn add(self: &Arc<Self>, job: JobName, terms: Terms) -> LeaseClaim {
         let (state, watched) = watch::channel(LeaseState::Waiting);
-        let State { counter, entries, .. } = &mut *lock(&self.state);
+        let State { counter, entries, .. } = &mut *self.state.lock();
         *counter += 1;
         let id = self.process.wrapping_add(*counter);
         let held = Held { terms, ..Held::default() };
@@ -264,13 +265,13 @@ impl LocalClaims {
         let mut entry = Entry::new(job, state, Held { backlog, release, ..Held::default() });
         entry.abandon();
 
-        lock(&self.state).entries.insert(claim, entry);
+        self.state.lock().entries.insert(claim, entry);
         self.deferred.notify_one();
     }
 
     /// Returns the deferred checkpoints of this host's newest lease of `job`.
     pub(super) fn deferred_of(&self, job: &JobName) -> Option<Deferred> {
-        let State { entries, .. } = &*lock(&self.state);
+        let State { entries, .. } = &*self.state.lock();
         let of_job = entries.iter().filter(|(_, entry)| entry.job == *job);
         let (claim, entry) = of_job.max_by_key(|(_, entry)| entry.token())?;
 
@@ -284,7 +285,7 @@ impl LocalClaims {
 
     /// Shows a `catalog` that the leader has returned to the lease of its job, if this host holds it.
     pub(super) fn learn(&self, catalog: &Catalog, token: Option<u64>) {
-        let State { entries, .. } = &mut *lock(&self.state);
+        let State { entries, .. } = &mut *self.state.lock();
         for entry in entries.values_mut().filter(|entry| entry.job == catalog.job) {
             // Without the token, the request may have preceded the last put of an earlier holder.
             if entry.held.backlog.knows_catalog() || (token.is_some() && entry.token() == token) {
@@ -294,23 +295,23 @@ impl LocalClaims {
     }
 
     pub(super) fn stand_by(self: &Arc<Self>, job: JobName) -> Standby {
-        lock(&self.state).standing_by.push(job.clone());
+        self.state.lock().standing_by.push(job.clone());
         self.changed.notify_one();
         Standby { claims: self.clone(), job }
     }
 
     pub(super) fn has_standbys(&self) -> bool {
-        !lock(&self.state).standing_by.is_empty()
+        !self.state.lock().standing_by.is_empty()
     }
 
     pub(super) fn lister(&self, job: &JobName) -> Option<Lister> {
-        let State { entries, .. } = &*lock(&self.state);
+        let State { entries, .. } = &*self.state.lock();
         let mut held = entries.values().filter(|entry| entry.job == *job && entry.token().is_some());
         held.find_map(|entry| entry.held.machines.clone())
     }
 
     pub(super) fn activity(self: &Arc<Self>, job: &JobName, token: u64) -> Result<Activity, Error> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.counter += 1;
         let request = state.counter;
 
@@ -326,14 +327,14 @@ impl LocalClaims {
         token: u64,
         access: impl FnOnce(&mut Held) -> T,
     ) -> Result<T, Error> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (_, entry) = state.holder(job, token)?;
         Ok(access(&mut entry.held))
     }
 
     /// Returns the job and token of each lease that has a save to send or is abandoned.
     pub(super) fn pending(&self) -> Vec<(JobName, u64)> {
-        let State { entries, .. } = &*lock(&self.state);
+        let State { entries, .. } = &*self.state.lock();
         let pending = entries
             .values()
             .filter(|entry| entry.held.backlog.has_work(Instant::now()) || entry.held.is_abandoned);
@@ -342,17 +343,17 @@ impl LocalClaims {
 
     /// Ends an abandoned lease.
     pub(super) fn remove(&self, job: &JobName, token: u64) {
-        lock(&self.state).entries.retain(|_, entry| entry.job != *job || entry.token() != Some(token));
+        self.state.lock().entries.retain(|_, entry| entry.job != *job || entry.token() != Some(token));
         self.changed.notify_one();
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.state).entries.is_empty()
+        self.state.lock().entries.is_empty()
     }
 
     /// Takes no more leases, and asks the holders to stop.
     pub(super) fn drain(&self) {
-        let State { entries, is_draining, awaits_saves, .. } = &mut *lock(&self.state);
+        let State { entries, is_draining, awaits_saves, .. } = &mut *self.state.lock();
         *awaits_saves = true;
         *is_draining = true;
         for entry in entries.values() {
@@ -363,11 +364,11 @@ impl LocalClaims {
     }
 
     pub(super) fn stop_awaiting_saves(&self) {
-        lock(&self.state).awaits_saves = false;
+        self.state.lock().awaits_saves = false;
     }
 
     pub(super) fn drain_state(&self) -> DrainState {
-        let State { entries, standing_by, is_draining, awaits_saves, .. } = &*lock(&self.state);
+        let State { entries, standing_by, is_draining, awaits_saves, .. } = &*self.state.lock();
         // The daemon's own application, which is what stands by, saves nothing when it is stopped.
         let mut leases =
             entries.values().filter(|entry| entry.token().is_some() && !standing_by.contains(&entry.job));
@@ -380,18 +381,18 @@ impl LocalClaims {
     }
 
     pub(super) fn holds_lease(&self) -> bool {
-        lock(&self.state).entries.values().any(|entry| entry.token().is_some())
+        self.state.lock().entries.values().any(|entry| entry.token().is_some())
     }
 
     /// Returns the slots of the jobs that train on this host.
     pub(super) fn leased_slots(&self) -> BTreeSet<Slot> {
-        let State { entries, .. } = &*lock(&self.state);
+        let State { entries, .. } = &*self.state.lock();
         entries.values().filter(|entry| entry.token().is_some()).map(|entry| entry.job.slot()).collect()
     }
 
     /// Ends the leases that have expired, or that this host must give up.
     pub(super) fn expire(&self, circumstances: &Circumstances, now: Instant) {
-        let State { entries, ended, .. } = &mut *lock(&self.state);
+        let State { entries, ended, .. } = &mut *self.state.lock();
         for (id, entry) in entries {
             if let Some(reason) = entry.expiry(circumstances, now) {
                 entry.end(*id, reason, ended);
@@ -403,7 +404,7 @@ impl LocalClaims {
     /// Returns the claims as a report for the leader. Unless the host `takes_new` leases, the report omits
     /// the claims that are waiting, so that they keep waiting.
     pub(super) fn report(&self, takes_new: bool) -> Claims {
-        let State { counter, entries, ended, standing_by, is_draining, .. } = &mut *lock(&self.state);
+        let State { counter, entries, ended, standing_by, is_draining, .. } = &mut *self.state.lock();
         entries.retain(|_, entry| !entry.state.borrow().is_final());
         *counter += 1;
         let claims = entries.iter().map(|(id, entry)| entry.claim(*id));
@@ -420,7 +421,7 @@ impl LocalClaims {
 
     /// Returns a report of only the leases whose saves have waited long enough to delay a takeover.
     pub(super) fn report_lagging(&self) -> Claims {
-        let State { counter, entries, .. } = &mut *lock(&self.state);
+        let State { counter, entries, .. } = &mut *self.state.lock();
         *counter += 1;
         let claims = entries.iter().map(|(id, entry)| Claim { error: None, ..entry.claim(*id) });
         let claims = claims.filter(|claim| claim.token.is_some() && claim.lag.is_some_and(delays_takeover));
@@ -429,7 +430,7 @@ impl LocalClaims {
 
     /// Updates the state of each claim, by id, from the leader's answer to a report.
     pub(super) fn update(&self, answers: BTreeMap<u64, LeaseState>) {
-        let State { entries, is_draining, .. } = &mut *lock(&self.state);
+        let State { entries, is_draining, .. } = &mut *self.state.lock();
         for (id, state) in answers {
             // The lease may have ended on this host while the report was under way.
             let Some(entry) = entries.get_mut(&id).filter(|entry| !entry.state.borrow().is_final()) else {
@@ -476,7 +477,7 @@ pub struct LeaseClaim {
 
 impl Drop for LeaseClaim {
     fn drop(&mut self) {
-        let State { entries, .. } = &mut *lock(&self.claims.state);
+        let State { entries, .. } = &mut *self.claims.state.lock();
         match entries.get_mut(&self.id) {
             Some(entry) if entry.token().is_some() && entry.held.has_pending_work() => {
                 entry.abandon();
@@ -499,7 +500,7 @@ pub struct Standby {
 
 impl Drop for Standby {
     fn drop(&mut self) {
-        let State { standing_by, .. } = &mut *lock(&self.claims.state);
+        let State { standing_by, .. } = &mut *self.claims.state.lock();
         if let Some(at) = standing_by.iter().position(|job| *job == self.job) {
             standing_by.swap_remove(at);
         }
@@ -519,7 +520,7 @@ pub struct Activity {
 impl Activity {
     fn update(&self, change: impl FnOnce(&mut Entry, Instant)) {
         if let Some((claims, id)) = &self.claim
-            && let Some(entry) = lock(&claims.state).entries.get_mut(id)
+            && let Some(entry) = claims.state.lock().entries.get_mut(id)
         {
             change(entry, Instant::now());
         }
@@ -544,7 +545,7 @@ impl Activity {
     /// stored. That counts as progress only once, because it may be a retry, or a final save after the last step.
     pub(crate) fn stored(&mut self, round: u64) {
         let Some((claims, id)) = &self.claim else { return };
-        let State { entries, ended, .. } = &mut *lock(&claims.state);
+        let State { entries, ended, .. } = &mut *claims.state.lock();
         let Some(entry) = entries.get_mut(id) else { return };
         entry.requests.remove(&self.request);
         entry.is_failing = false;
@@ -578,7 +579,7 @@ impl Activity {
 impl Drop for Activity {
     fn drop(&mut self) {
         let Some((claims, id)) = &self.claim else { return };
-        let State { entries, ended, .. } = &mut *lock(&claims.state);
+        let State { entries, ended, .. } = &mut *claims.state.lock();
         let Some(entry) = entries.get_mut(id) else { return };
         let Some(request) = entry.requests.remove(&self.request) else { return };
         // A long put may fail once, for example in a failover, so the first attempt keeps its credit. After a

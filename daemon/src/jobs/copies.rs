@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use replication::store::settings::majority_of;
+use replication::protocol::majority_of;
 use replication::{Digest, Epoch, Node, NodeId};
 use serde::{Deserialize, Serialize};
 

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use replication::StoreError;
 use replication::blobs::Tagged;
-use replication::{StoreError, Survivor};
+use replication::store::Survivor;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -16,7 +17,7 @@ use super::backlog::Upload;
 use super::claims::Deferred;
 use super::lease::Lease;
 use super::{Catalog, JobName, Jobs, PutOptions, Release};
-use crate::{Error, lock};
+use crate::Error;
 
 /// How often the tags are brought up to date.
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
@@ -98,7 +99,7 @@ impl Jobs {
     /// leader, which would otherwise end their leases.
     pub(super) fn load_deferred(&self) {
         let tags = self.store().blobs().tags();
-        lock(&self.tagged).extend(tags.iter().filter_map(job_of));
+        self.tagged.lock().extend(tags.iter().filter_map(job_of));
         for (job, deferred) in decode(&tags) {
             tracing::info!(%job, "found a deferred checkpoint; storing it once there is a quorum");
             self.claims.adopt(job, deferred, self.unix_s());
@@ -117,7 +118,7 @@ impl Jobs {
     /// no flush: if a restart brings it back, the leader refuses its old round or its old token.
     pub(super) fn update_tags(&self, job: &JobName) -> Result<bool, StoreError> {
         let blobs = self.store().blobs();
-        let mut jobs = lock(&self.tagged);
+        let mut jobs = self.tagged.lock();
         let wanted = self.claims.deferred_of(job).map(|deferred| encode(job, deferred)).unwrap_or_default();
 
         jobs.insert(job.clone());
@@ -139,7 +140,7 @@ impl Jobs {
     /// Calls [`persist_deferred`](Self::persist_deferred) for every job. Returns the jobs that now have a deferred
     /// checkpoint on disk.
     pub(crate) async fn persist_all_deferred(&self) -> Vec<JobName> {
-        let jobs = lock(&self.tagged).clone();
+        let jobs = self.tagged.lock().clone();
         let mut persisted = Vec::new();
         for job in jobs {
             // The monitor reports the problems of the disk.

@@ -13,7 +13,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{LogEnd, NodeId};
+use replication::NodeId;
+use replication::protocol::LogEnd;
 use tokio::time::{sleep, timeout};
 
 use super::claims::DrainState;

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use replication::PinnedBlob;
+use replication::blobs::PinnedBlob;
 use tokio::time::{Instant, sleep};
 
 use super::backlog::{RETRY_INTERVAL, Saved, Upload};
 use super::claims::{Deferred, Held};
 use super::register::Versioned as _;
 use super::{CLAIM_INTERVAL, Catalog, Fence, JobName, Jobs, PutOptions, Release, Request, Stored};
+use crate::Error;
 use crate::error::error_line;
-use crate::{Error, lock};
 
 /// Returns whether a request that has failed with `error` is worth repeating as it is.
 fn is_temporary(error: &Error) -> bool {
@@ -142,7 +142,7 @@ impl Jobs {
     /// Runs `request`, but gives up as soon as the cluster is known to have no quorum.
     async fn unless_outage<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let outage = async {
-            while self.leader().is_some() || !lock(&self.outage).is_ongoing(Instant::now()) {
+            while self.leader().is_some() || !self.outage.lock().is_ongoing(Instant::now()) {
                 sleep(CLAIM_INTERVAL).await;
             }
         };

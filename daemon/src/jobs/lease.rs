@@ -12,7 +12,8 @@
 
 use std::fmt;
 
-use replication::{Digest, EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
+use replication::checkpoint::{EPOCH_BOUND_KEY, RETAIN_KEY};
+use replication::{Digest, Epoch, Metadata, NodeId, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -55,23 +55,27 @@ mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use replication::blobs::storage::RESERVED_BYTES;
-use replication::net::transport::{Frame, Handler, Refusal};
+use replication::blobs::{BlobRef, PinnedBlob};
+use replication::checkpoint::{HeldCheckpoint, RETAIN_KEY};
+use replication::net::Timers;
 use replication::{
-    AnyStore, BlobRef, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, HeldCheckpoint,
-    Node, NodeId, PinnedBlob, Query, RETAIN_KEY, Receipt, Record, Slot, StoreError, Timers,
+    AnyStore, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Epoch, Node, NodeId, Query,
+    Receipt, Record, Slot, StoreError,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use storage::RESERVED_BYTES;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use transport::{Frame, Handler, Refusal};
 
 use self::backlog::Upload;
 pub use self::backlog::{Lag, Saved};
@@ -108,8 +112,8 @@ use self::reports::Reports;
 pub(crate) use self::retention::RetentionChange;
 pub use self::retention::{GoodRounds, MAX_RETAINED, Mode, Retention};
 pub use self::runs::MAX_APP_BYTES;
+use crate::Error;
 use crate::rpc::{self, Reply, reply};
-use crate::{Error, lock};
 
 /// The byte that marks a request between daemons as one for [`Jobs`]. The receiver uses the tag to pick the
 /// handler.
@@ -393,7 +397,7 @@ impl Jobs {
 
     /// Returns the end of this host's log, with the voters that it knows.
     #[must_use]
-    pub fn log_end(&self) -> replication::LogEnd {
+    pub fn log_end(&self) -> replication::protocol::LogEnd {
         self.node.log_end().unwrap_or_default()
     }
 
@@ -413,7 +417,7 @@ impl Jobs {
     pub fn leader(&self) -> Option<Epoch> {
         let current = *self.store().aggregator().borrow();
         current.filter(|epoch| {
-            epoch.node != self.node.id() || (self.reaches_quorum() && !lock(&self.fitness).is_replaced())
+            epoch.node != self.node.id() || (self.reaches_quorum() && !self.fitness.lock().is_replaced())
         })
     }
 
@@ -440,11 +444,11 @@ impl Jobs {
     }
 
     fn as_leader(&self) -> Result<Arc<Leader>, Error> {
-        let mut leader = lock(&self.leader);
+        let mut leader = self.leader.lock();
         let epoch = self.own_epoch().inspect_err(|_| *leader = None)?;
         leader.take_if(|leader| leader.epoch != epoch);
         let new = || {
-            let predecessor = lock(&self.followed).map(|followed| Predecessor {
+            let predecessor = self.followed.lock().map(|followed| Predecessor {
                 node: followed.node,
                 suspected_since: self.node.suspected_since(followed),
             });
@@ -498,7 +502,7 @@ impl Jobs {
                 reply(Box::pin(leader()?.restore_identity(&job, identity)).await?)
             }
             Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
-            Request::Lagging(claims) => reply(lock(&self.lagging).record(from, claims, Instant::now())),
+            Request::Lagging(claims) => reply(self.lagging.lock().record(from, claims, Instant::now())),
             Request::Release { job, token, release } => {
                 leader()?.release(from, &job, token, release).await?;
                 self.released.notify_one();
@@ -523,7 +527,7 @@ impl Jobs {
             Request::SetInputs { job, token, inputs } => {
                 reply(Box::pin(leader()?.set_inputs(from, &job, token, inputs)).await?)
             }
-            Request::Standing => reply(&*lock(&self.standing)),
+            Request::Standing => reply(&*self.standing.lock()),
             Request::History { job } => reply(leader()?.history(&job).await?),
             Request::Machines { job } => reply(self.own_machines(&job)),
         }
@@ -656,7 +660,7 @@ impl Jobs {
         loop {
             let current = *epochs.borrow_and_update();
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
-                *lock(&self.followed) = Some(epoch);
+                *self.followed.lock() = Some(epoch);
             }
 
             // `as_leader` is called for its side effects. If this node has just become the leader, the call
@@ -664,7 +668,7 @@ impl Jobs {
             // leader, the call drops its leader state and so frees the blobs that were pinned there.
             let _ = self.as_leader();
 
-            let takes_new = lock(&self.fitness).is_fit(Instant::now());
+            let takes_new = self.fitness.lock().is_fit(Instant::now());
             let report = self.claims.report(takes_new);
             let mut is_idle = false;
             let has_claims = !report.claims.is_empty() || !self.claims.is_empty();

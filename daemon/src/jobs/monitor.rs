@@ -5,15 +5,16 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::net::transport::{Class, TransportError};
-use replication::{CheckpointStoreExt as _, NodeId, Timers};
+use replication::net::Timers;
+use replication::{CheckpointStoreExt as _, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use transport::{Class, TransportError};
 
 use super::claims::Circumstances;
 use super::fitness::{Condition, Contact, Problem, Survey, is_slow_disk};
 use super::{CLAIM_INTERVAL, Jobs, REQUEST_TAG, Request};
-use crate::{lock, rpc};
+use crate::rpc;
 
 /// Pause between two test writes to the disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,7 +35,7 @@ impl Jobs {
 
     /// Returns whether the last survey has found a leader that reaches a quorum of working hosts.
     pub(crate) fn has_quorum(&self) -> bool {
-        lock(&self.fitness).cluster_has_quorum()
+        self.fitness.lock().cluster_has_quorum()
     }
 
     /// Subscribes to changes of the [problem](Self::problem).
@@ -44,7 +45,7 @@ impl Jobs {
 
     pub(super) fn condition(&self) -> Condition {
         let progress = self.node.progress();
-        lock(&self.fitness).condition(progress, Instant::now())
+        self.fitness.lock().condition(progress, Instant::now())
     }
 
     /// Runs forever. Each activity has its own loop, because all but the decisions may wait for a long time.
@@ -84,7 +85,7 @@ impl Jobs {
             let [learning, replication] =
                 timers.each_ref().map(|timers| timers.reply_timeout(SURVEY_INTERVAL));
             let survey = self.survey(learning.max(replication)).await;
-            lock(&self.fitness).record(survey);
+            self.fitness.lock().record(survey);
             sleep_until(next).await;
         }
     }
@@ -102,12 +103,12 @@ impl Jobs {
         loop {
             // A problem is acted on at once. A slow disk is none, and can wait for the next survey.
             let _ = timeout(SURVEY_INTERVAL, problems.wait_for(Option::is_some)).await;
-            let successor = lock(&self.fitness).successor(Instant::now());
+            let successor = self.fitness.lock().successor(Instant::now());
             if successor.is_none() && problems.borrow().is_none() {
                 continue;
             }
             if successor.is_some() && self.step_down(successor).await.is_ok() {
-                lock(&self.fitness).transferred_leadership();
+                self.fitness.lock().transferred_leadership();
             }
             sleep(SURVEY_INTERVAL).await;
         }
@@ -120,7 +121,7 @@ impl Jobs {
         let now = Instant::now();
         let own_progress = if self.claims.is_empty() { 0 } else { self.node.progress() };
 
-        let mut fitness = lock(&self.fitness);
+        let mut fitness = self.fitness.lock();
         fitness.update(disk, leads, now);
         fitness.update_flush_time(self.node.flush_time(), now);
         self.store().set_fit(fitness.wants_to_lead(now));
@@ -135,7 +136,7 @@ impl Jobs {
         let problem = fitness.problem().map(ToString::to_string);
         drop(fitness);
 
-        lock(&self.outage).observe(self.leader().is_some(), now);
+        self.outage.lock().observe(self.leader().is_some(), now);
         let is_new = self.problem.send_if_modified(|old| std::mem::replace(old, problem.clone()) != problem);
         if is_new && self.claims.has_standbys() {
             self.claims.changed.notify_one();
@@ -157,7 +158,7 @@ impl Jobs {
         let leader = self.store().aggregator().borrow().map(|epoch| epoch.node);
         // As long as all is well, a follower asks only the leader, so that the traffic grows linearly with
         // the number of hosts.
-        let is_well = |leader: &NodeId| lock(&self.fitness).reached(*leader);
+        let is_well = |leader: &NodeId| self.fitness.lock().reached(*leader);
         let peers = leader.filter(is_well).map_or(peers, |leader| vec![leader]);
         let candidates = self.store().candidates();
         let contact = async |peer| {

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use replication::{BlobRef, Digest, Metadata, NodeId, RETAIN_KEY, Record, Slot};
+use replication::blobs::BlobRef;
+use replication::checkpoint::RETAIN_KEY;
+use replication::{Digest, Metadata, NodeId, Record, Slot};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

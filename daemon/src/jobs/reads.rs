@@ -1,6 +1,6 @@
 //! Finds and reads a job's checkpoints. Only the leader knows which one is the newest.
 
-use replication::PinnedBlob;
+use replication::blobs::PinnedBlob;
 
 use super::copies::Census;
 use super::{Catalog, Change, JobName, Jobs, Request, Stored, Use, read};

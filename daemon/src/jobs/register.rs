@@ -4,14 +4,15 @@
 //! such writes: it returns only values that were acknowledged, or that were in the store when the epoch
 //! started. If the outcome of a write is unknown, the register retries that write before it starts another.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::Holders;
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Holders, Metadata,
-    PinnedBlob, Query, Receipt, Record, Slot, StoreError,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Metadata, Query, Receipt,
+    Record, Slot, StoreError,
 };
 
-use crate::{Error, lock};
+use crate::Error;
 
 /// A versioned value that is stored in the metadata of a store record.
 pub(super) trait Versioned: Clone {
@@ -61,7 +62,7 @@ impl<V: Versioned> Register<V> {
 
     /// Returns the cached value, or `None` if the register has not been read or written yet.
     pub(super) fn known(&self) -> Option<V> {
-        lock(&self.known).clone()
+        self.known.lock().clone()
     }
 
     /// Returns the current value. While a write is running, returns the cached value, if there is one,
@@ -103,7 +104,7 @@ impl<V: Versioned> Writer<'_, V> {
         // Read only the record. Its bytes may be large, far away or lost.
         let records = self.register.store.history(self.register.slot).await?;
         let value = records.first().and_then(V::of).unwrap_or_else(|| self.register.initial.clone());
-        Ok(lock(&self.register.known).insert(value).clone())
+        Ok(self.register.known.lock().insert(value).clone())
     }
 
     /// Returns the current value, and makes sure that no unacknowledged write of an earlier epoch can replace
@@ -153,12 +154,12 @@ impl<V: Versioned> Writer<'_, V> {
             store.commit(Checkpoint::pinned(id, blob, metadata).with_holders(value.holders())).await;
         match &outcome {
             Ok(receipt) => {
-                *lock(known) = Some(value);
+                *known.lock() = Some(value);
                 self.writes.receipt = Some(receipt.clone());
             }
             Err(StoreError::Unavailable { .. }) => return outcome,
             Err(StoreError::Superseded { .. }) => {
-                *lock(known) = None;
+                *known.lock() = None;
                 self.writes.receipt = None;
             }
             Err(_) => {}

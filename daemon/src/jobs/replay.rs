@@ -8,7 +8,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use replication::{Node, PinnedBlob};
+use replication::Node;
+use replication::blobs::PinnedBlob;
 use serde::Deserialize;
 use tokio::time::timeout;
 

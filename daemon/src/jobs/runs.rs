@@ -3,11 +3,12 @@
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use replication::{BlobRef, NodeId, PinnedBlob};
+use replication::NodeId;
+use replication::blobs::{BlobRef, PinnedBlob};
 
 use super::queue::{self, Kind, Run, RunFailure, Standing};
 use super::{Content, JobName, Jobs, REQUEST_TAG, Request, fetch};
-use crate::{Error, lock, rpc};
+use crate::{Error, rpc};
 
 /// The maximum size of a submitted app. Every machine stores a copy and unpacks it.
 pub const MAX_APP_BYTES: u64 = 1_000_000_000;
@@ -51,7 +52,7 @@ impl Jobs {
 
     /// Records that this host runs submitted apps, and which run it has given up.
     pub(crate) fn accept_runs(&self, failure: Option<RunFailure>) {
-        *lock(&self.standing) = Standing { node: self.node.id(), accepts_runs: true, failure };
+        *self.standing.lock() = Standing { node: self.node.id(), accepts_runs: true, failure };
     }
 
     /// Asks the hosts whether they run submitted apps. Those that do not answer are left out.
@@ -64,7 +65,7 @@ impl Jobs {
         let peers = self.connected().borrow().clone();
         let mut all: Vec<Standing> =
             join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect();
-        all.push(lock(&self.standing).clone());
+        all.push(self.standing.lock().clone());
         all.sort_by_key(|standing| standing.node);
         all
     }

@@ -8,22 +8,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::daemon::LEARNING_PLANE;
-use checkpoint_store::jobs::Fence;
-use checkpoint_store::jobs::{Catalog, JobName, Jobs, PutOptions, Saved, Stored};
-use replication::blobs::storage::SimulatedDisk;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::net::transport::intercept::Intercepted;
-use replication::net::transport::{Class, Lane, Transport};
-use replication::node::{Disk, Network, Planes};
-use replication::store::settings::{CommonOptions, Conditions};
+use checkpoint_store::jobs::{Catalog, Fence, JobName, Jobs, PutOptions, Saved, Stored};
+use replication::backend::Backend;
+use replication::blobs::Blobs;
+use replication::checkpoint::MAX_PARAMETER_BYTES;
+use replication::config::{CommonOptions, Compression, Conditions, Exchange, Payload};
+use replication::event::{AdmissionState, Observer, StoreEvent};
+use replication::node::{Bootstrap, Disk, Network, Planes};
 use replication::testkit::conformance::parameters;
-use replication::{
-    AdmissionState, Backend, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
-    Node, NodeConfig, NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
-};
+use replication::{Digest, Epoch, Node, NodeConfig, NodeError, NodeId, Settings, StoreConfig};
+use storage::SimulatedDisk;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
+use transport::channel::{ChannelNetwork, LinkSpec};
+use transport::intercept::Intercepted;
+use transport::{Class, Lane, Transport};
 
 use crate::lagging::Lagging;
 
@@ -306,7 +306,7 @@ impl Cluster {
             ..NodeConfig::new(store, Network::Provided(planes))
         };
         let running = Node::start(config).await?;
-        let lease_timeout = Duration::from_nanos(self.settings.common.election_timeout_hi_ns);
+        let lease_timeout = Duration::from_nanos(self.settings.common.election_timeout.hi_ns());
         let begun = self.begun;
         let clock = Arc::new(move || begun.elapsed().as_millis() as u64);
         let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, clock, Arc::new(drop)));
@@ -348,7 +348,9 @@ impl Cluster {
 
     /// Returns the digest that `bytes` get when they are stored as a checkpoint.
     pub(crate) async fn digest_of(bytes: &[u8]) -> Digest {
-        let mut upload = Blobs::default().upload_file();
+        let blobs = Blobs::default();
+        blobs.simulate();
+        let mut upload = blobs.upload_file();
         upload.write(bytes).await.unwrap();
         upload.finish().await.unwrap().digest()
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Catalog, Change, Jobs};
-use replication::blobs::storage::DiskFault;
+use replication::checkpoint::RETAIN_KEY;
+use replication::node::Bootstrap;
+use replication::store::Survivor;
 use replication::testkit::conformance::{parameters, simulate};
-use replication::{
-    Bootstrap, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Metadata, NodeId, RETAIN_KEY,
-    StoreError, Survivor,
-};
+use replication::{Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Metadata, NodeId, StoreError};
+use storage::DiskFault;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, job, latest, read, value};

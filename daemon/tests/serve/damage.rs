@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use checkpoint_store::jobs::{Fence, JobName};
+use replication::NodeId;
+use replication::event::AdmissionState;
+use replication::store::Survivor;
 use replication::testkit::conformance::{parameters, simulate};
-use replication::{AdmissionState, NodeId, Survivor};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, job, latest};

@@ -1,8 +1,9 @@
 //! Tests hosts that start with an empty disk, a wiped disk or a disk restored from an old backup.
 
-use replication::AdmissionState::{Empty, NoQuorum, OtherCluster, Recovered, Refilling, RolledBack};
+use replication::event::AdmissionState::{Empty, NoQuorum, OtherCluster, Recovered, Refilling, RolledBack};
+use replication::node::Bootstrap;
 use replication::testkit::conformance::simulate;
-use replication::{Bootstrap, CheckpointStoreExt as _, NodeId};
+use replication::{CheckpointStoreExt as _, NodeId};
 
 use crate::cluster::{Cluster, STORES, job, latest};
 

@@ -6,8 +6,8 @@ use checkpoint_store::Error;
 use checkpoint_store::jobs::{Fence, LeaseState, Terms};
 use futures_util::{StreamExt as _, stream};
 use replication::NodeId;
-use replication::blobs::storage::DiskFault;
 use replication::testkit::conformance::{parameters, simulate};
+use storage::DiskFault;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, STORES, job};

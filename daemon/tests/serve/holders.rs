@@ -3,8 +3,9 @@
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Catalog, Change, Fence, LeaseState, Stored, Terms};
 use replication::node::recover::recover_storage;
+use replication::store::Survivor;
 use replication::testkit::conformance::simulate;
-use replication::{CheckpointStoreExt as _, NodeId, Survivor};
+use replication::{CheckpointStoreExt as _, NodeId};
 
 use crate::cluster::{Cluster, job, read, value};
 

@@ -121,7 +121,7 @@ fn pinned_and_best_checkpoints_outlive_later_rounds_a_restart_and_the_leaders_di
         // With the inline payload, the bytes of a dropped checkpoint stay in the Raft log until the log is
         // compacted.
         let dropped = async || {
-            (cluster.settings.common.payload == replication::Payload::Inline
+            (cluster.settings.common.payload == replication::config::Payload::Inline
                 || !jobs.store().holds(digests[5]))
             .then_some(())
         };
@@ -151,7 +151,7 @@ fn a_rollback_and_a_deletion_survive_a_failover() {
         let deleted = jobs.put(&other, 7, Fence::Unleased, value(7)).await.unwrap();
         jobs.change(&job(), Change::Rollback { round: 1 }).await.unwrap();
         jobs.change(&other, Change::Delete).await.unwrap();
-        let is_inline = cluster.settings.common.payload == replication::Payload::Inline;
+        let is_inline = cluster.settings.common.payload == replication::config::Payload::Inline;
         assert!(is_inline || !cluster.ready(leader).await.store().holds(deleted.content.digest));
         cluster.kill(leader);
         cluster.has(cluster.leader().await, 1).await;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use replication::NodeId;
-use replication::net::transport::intercept::Interceptor;
-use replication::net::transport::{Class, Frame, Transport, TransportError};
 use tokio::sync::watch;
+use transport::intercept::Interceptor;
+use transport::{Class, Frame, Transport, TransportError};
 
 /// The hosts that currently receive no records.
 #[derive(Debug)]

@@ -32,9 +32,10 @@ use checkpoint_store::jobs::{
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::blobs::storage::{DiskFault, SimulatedDisk};
+use replication::node::Bootstrap;
 use replication::testkit::conformance::{on_seeded_thread, parameters, simulate, with_random_limits};
-use replication::{Bootstrap, CheckpointStoreExt as _, Digest, NodeId};
+use replication::{CheckpointStoreExt as _, Digest, NodeId};
+use storage::{DiskFault, SimulatedDisk};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use replication::net::transport::Class;
 use replication::testkit::conformance::simulate;
 use replication::{CheckpointStoreExt as _, Digest, Epoch, NodeId};
 use tokio::time::{sleep, timeout};
+use transport::Class;
 
 use crate::cluster::{BOUND, Cluster, job, value};
 

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::jobs::{Change, JobState, Release};
+use replication::NodeId;
+use replication::node::Bootstrap;
 use replication::testkit::conformance::{parameters, simulate};
-use replication::{Bootstrap, NodeId};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 

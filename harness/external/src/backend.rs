@@ -2,28 +2,28 @@
 //! of its epoch. The system keeps only the newest checkpoint of the global model.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::acknowledged::Acknowledged;
-use replication::checkpoint::Blob;
-use replication::net::transport::{Frame, Refusal};
+use parking_lot::Mutex;
+use replication::backend::{Options, Rules};
+use replication::blobs::PinnedBlob;
+use replication::config::{CommonOptions, Conditions, Config, ConfigError, Description, StorageMedium};
+use replication::event::StoreEvent;
 use replication::net::wire;
-use replication::store::config::{Config, Opening};
-use replication::store::refill::Refill;
-use replication::store::retained::Retained;
-use replication::store::settings::{
-    CommonOptions, Conditions, Description, Membership, Quorum, QuorumRule, Replicas, Rules, StorageMedium,
-    exact_ms,
+use replication::protocol::{
+    Acknowledged, Context, Membership, Opening, Protocol, Quorum, QuorumRule, Replicas, Retained,
 };
+use replication::store::refill::Refill;
 use replication::{
-    Checkpoint, ConfigError, Context, Epoch, Guarantee, Guarantees, NodeId, Options, PinnedBlob, Protocol,
-    Query, Receipt, Record, Slot, Status, StoreError, StoreEvent,
+    Blob, Checkpoint, Epoch, Guarantee, Guarantees, NodeId, Query, Receipt, Record, Slot, Status, StoreError,
 };
 use serde::{Deserialize, Serialize};
+use support::duration::exact_ms;
 use tokio::sync::{OnceCell, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use transport::{Frame, Refusal};
 
 use crate::host::{Host, HostError};
 use crate::polling::Polling;
@@ -72,14 +72,14 @@ impl Options for External {
 impl Rules for External {
     fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
         if self.declared().failover {
-            (common.election_timeout_lo_ns, common.election_timeout_hi_ns)
+            (common.election_timeout.lo_ns(), common.election_timeout.hi_ns())
         } else {
             (0, 0)
         }
     }
 
     fn describe(&self, common: &CommonOptions) -> String {
-        let lease = exact_ms(common.election_timeout_hi_ns);
+        let lease = exact_ms(common.election_timeout.hi_ns());
         let election = if self.declared().failover {
             format!("{}, lease {lease}", common.timers())
         } else {
@@ -130,10 +130,6 @@ impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "external ({})", self.options.system.name())
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Node {
@@ -211,8 +207,7 @@ impl Node {
 
     /// Leads `epoch` until its lease, which was requested at `asked_at`, is lost or may have expired.
     async fn lead(&self, epoch: Epoch, mut asked_at: Instant) {
-        *locked(&self.term) =
-            Some(Arc::new(Term { epoch, loaded: OnceCell::new(), writing: Arc::default() }));
+        *self.term.lock() = Some(Arc::new(Term { epoch, loaded: OnceCell::new(), writing: Arc::default() }));
         self.context.publish_leader(&self.leader, epoch);
         // Without failover nobody else can get the lease, so it cannot expire.
         let lease = if self.options.declared().failover { self.host.lease() } else { NEVER };
@@ -229,12 +224,12 @@ impl Node {
                 _ => break,
             }
         }
-        *locked(&self.term) = None;
+        *self.term.lock() = None;
         self.context.clear_leader(&self.leader);
     }
 
     fn term(&self) -> Option<Arc<Term>> {
-        locked(&self.term).clone()
+        self.term.lock().clone()
     }
 
     /// Awaits a transfer of the system. The store cannot see it advance, so the adapter's timeout applies instead.
@@ -263,7 +258,7 @@ impl Node {
                 _pinned = Some(self.context.blobs().import(&blob).await?);
                 records.insert(record);
             }
-            locked(&self.retained).replace(records);
+            self.retained.lock().replace(records);
             Ok(())
         };
         term.loaded.get_or_try_init(load).await.copied()
@@ -286,7 +281,7 @@ impl Node {
         query: Query,
     ) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         self.load(term).await?;
-        locked(&self.retained).read(query)
+        self.retained.lock().read(query)
     }
 }
 
@@ -309,7 +304,7 @@ impl Protocol for Node {
         let term = self.term().filter(|term| term.epoch == id.epoch).ok_or_else(ended)?;
         self.load(&term).await?;
         let writing = self.transfer(term.writing.clone().lock_owned()).await;
-        if locked(&self.retained).begin(checkpoint.record())? {
+        if self.retained.lock().begin(checkpoint.record())? {
             let record = serde_json::to_string(checkpoint.record()).expect("a record is plain data");
             let bytes = checkpoint.blob().load().await?.bytes().clone();
             let host = self.host.clone();
@@ -325,7 +320,7 @@ impl Protocol for Node {
             if !self.transfer(response).await.map_err(|_| ended())?.map_err(StoreError::unavailable)? {
                 return Err(ended());
             }
-            locked(&self.retained).acknowledge(id);
+            self.retained.lock().acknowledge(id);
         }
         let guarantee = self.guarantees().acknowledged;
         let replicas = vec![self.context.local()];
@@ -333,7 +328,7 @@ impl Protocol for Node {
     }
 
     fn records(&self) -> Vec<Record> {
-        locked(&self.retained).records()
+        self.retained.lock().records()
     }
 
     async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
@@ -383,7 +378,7 @@ impl Protocol for Node {
 
     fn status(&self) -> Status {
         Status {
-            held: locked(&self.retained).held(),
+            held: self.retained.lock().held(),
             knows_all_records: self.term().is_some(),
             ..Status::default()
         }

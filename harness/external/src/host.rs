@@ -6,14 +6,15 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
 use common::child::tie_to_parent;
-use replication::store::settings::{CommonOptions, Conditions, Description};
-use replication::{Compression, Epoch, NodeId};
+use parking_lot::Mutex;
+use replication::config::{CommonOptions, Compression, Conditions, Description};
+use replication::{Epoch, NodeId};
 use rustix::process::Signal;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -71,7 +72,7 @@ impl Tuning {
     #[must_use]
     pub fn of(common: &CommonOptions) -> Self {
         Self {
-            election_timeout: [common.election_timeout_lo_ns, common.election_timeout_hi_ns]
+            election_timeout: [common.election_timeout.lo_ns(), common.election_timeout.hi_ns()]
                 .map(Duration::from_nanos),
             heartbeat: Duration::from_nanos(common.heartbeat_ns),
             compression: common.compression,
@@ -154,10 +155,6 @@ impl Shared {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The adapter and the servers of one node. Dropping it kills them.
 #[derive(Debug)]
 pub struct Host {
@@ -206,8 +203,8 @@ impl Host {
         let mut adapter = host.spawn(&manifest.command, &adapter_dir, true)?;
         let (stdin, stdout) = adapter.stdin.take().zip(adapter.stdout.take()).expect("both are piped");
         let name = host.describe("the adapter".into());
-        locked(&host.tasks).spawn(converse(name.clone(), stdin, stdout, queued, host.shared.clone()));
-        locked(&host.tasks).spawn(supervise(name, adapter, host.shared.clone()));
+        host.tasks.lock().spawn(converse(name.clone(), stdin, stdout, queued, host.shared.clone()));
+        host.tasks.lock().spawn(supervise(name, adapter, host.shared.clone()));
 
         let request = json!({
             "protocol": PROTOCOL, "node": node, "nodes": nodes, "ports": manifest.ports, "dir": data,
@@ -220,7 +217,7 @@ impl Host {
         for command in servers {
             let server = host.spawn(&command, &data, false)?;
             let name = host.describe(format!("the server {}", command[0]));
-            locked(&host.tasks).spawn(supervise(name, server, host.shared.clone()));
+            host.tasks.lock().spawn(supervise(name, server, host.shared.clone()));
         }
         Ok(host)
     }
@@ -270,7 +267,7 @@ impl Host {
         request["id"] = id.into();
         request["op"] = op.into();
         request["timeout_ms"] = (timeout.as_millis() as u64).into();
-        locked(&self.shared.pending).insert(id, respond);
+        self.shared.pending.lock().insert(id, respond);
 
         let exchange = async {
             self.requests.send(format!("{request}\n")).await.ok()?;
@@ -422,7 +419,7 @@ impl Host {
     /// Kills the adapter and the servers, and waits until they are gone.
     pub async fn kill(&self) {
         self.fail("stopped".into());
-        let tasks = std::mem::take(&mut *locked(&self.tasks));
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.join_all().await;
     }
 }
@@ -472,7 +469,7 @@ async fn converse(
         let mut line = Vec::new();
         while let Ok(1..) = (&mut stdout).take(MAX_RESPONSE_BYTES).read_until(b'\n', &mut line).await {
             let response: Value = serde_json::from_slice(&line).unwrap_or_default();
-            let Some(respond) = response["id"].as_u64().and_then(|id| locked(&shared.pending).remove(&id))
+            let Some(respond) = response["id"].as_u64().and_then(|id| shared.pending.lock().remove(&id))
             else {
                 let start = line.trim_ascii()[..line.trim_ascii().len().min(40)].escape_ascii();
                 shared

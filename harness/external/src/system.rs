@@ -6,8 +6,7 @@ use std::path::{self, Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
-use replication::Compression;
-use replication::store::settings::CommonOptions;
+use replication::config::{CommonOptions, Compression};
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
@@ -151,7 +150,7 @@ impl Manifest {
             Err(format!("it asks for protocol {protocol}, but this program speaks protocol {PROTOCOL}"))
         } else if name.is_empty() || !name.chars().all(is_plain) {
             Err(format!("the name `{name}` must consist of lower-case letters, digits and dashes"))
-        } else if replication::Backend::named(name).is_some() {
+        } else if replication::backend::Backend::named(name).is_some() {
             Err(format!("the name `{name}` belongs to a backend of this program"))
         } else if command.is_empty() {
             Err("`command` is empty".into())
@@ -340,7 +339,7 @@ mod tests {
 
     #[test]
     fn a_system_names_the_settings_that_it_cannot_match() {
-        use replication::Options as _;
+        use replication::backend::Options as _;
 
         let defaults = CommonOptions::of(&crate::External::DESCRIPTION, &Default::default());
         assert_eq!(

@@ -4,9 +4,10 @@
 //! one for every message. So the node reads the peaks of all its descendants periodically.
 
 use std::fs;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::meter;
@@ -81,7 +82,7 @@ impl FlowerMemory {
 pub async fn sample(peaks: Arc<Mutex<FlowerMemory>>) {
     while let Ok(now) = tokio::task::spawn_blocking(|| FlowerMemory::below(std::process::id())).await {
         {
-            let mut peaks = peaks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut peaks = peaks.lock();
             *peaks = peaks.max(now);
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use replication::support::work::{self, WorkTime};
 use serde::{Deserialize, Serialize};
+use support::work::{self, WorkTime};
 
 use crate::clock;
 

@@ -5,10 +5,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use replication::Digest;
-use replication::store::suitability::Resources;
+use replication::config::Resources;
 
-use crate::clock;
-use crate::meter;
+use crate::{clock, meter};
 
 /// The bandwidth that is assumed for loopback and for any other link of unknown speed: 1 Gbit/s.
 pub const DEFAULT_BANDWIDTH_BITS_PER_S: u64 = 1_000_000_000;

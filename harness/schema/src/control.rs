@@ -5,7 +5,8 @@
 
 use std::path::PathBuf;
 
-use replication::{Bootstrap, NodeId};
+use replication::NodeId;
+use replication::node::Bootstrap;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::Identity;

@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
-use replication::store::settings::CommonOptions;
-use replication::{Exchange, Payload, Settings};
+use replication::Settings;
+use replication::config::{CommonOptions, ElectionTimeout, Exchange, Payload};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::load::Load;
@@ -48,8 +48,7 @@ pub fn plan(nodes: u64) -> Plan {
             replicas: None,
             exchange: Exchange::default(),
             compression: Default::default(),
-            election_timeout_lo_ns: 1_000_000_000,
-            election_timeout_hi_ns: 2_000_000_000,
+            election_timeout: ElectionTimeout { from_ms: 1000, to_ms: 2000 },
             heartbeat_ns: 100_000_000,
             fast_failover: false,
             adaptive: false,

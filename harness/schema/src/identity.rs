@@ -5,8 +5,8 @@ use std::fmt;
 
 use common::flower::TRAINER_BASE;
 use replication::NodeId;
-use replication::net::transport::identity as transport;
 use serde::{Deserialize, Serialize};
+use transport::identity as transport;
 
 use crate::plan::{Plan, WorkloadPlan};
 

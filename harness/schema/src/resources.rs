@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use replication::NodeId;
-use replication::store::suitability::Resources;
+use replication::config::Resources;
 use serde::{Deserialize, Serialize};
 
 /// Values that replace a node's measured resources.

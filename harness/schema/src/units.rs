@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 pub use common::size::{parse_bytes, show_bytes};
-pub use replication::store::settings::exact_ms;
-pub use replication::support::duration::{Bare, MAX_DURATION, NS_PER_MS, parse_duration, parse_ns};
+pub use support::duration::{Bare, MAX_DURATION, NS_PER_MS, exact_ms, parse_duration, parse_ns};
 
 /// Converts a duration to nanoseconds, saturating at `u64::MAX`.
 #[must_use]

@@ -7,15 +7,15 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, Args, Command};
 use external::{External, System};
-use replication::store::options::COMMON_OPTIONS;
-use replication::store::settings::{Conditions, Description};
-use replication::support::options::OptionValues;
-use replication::{Autopilot, Backend, Delivery, NodeId, Settings};
+use replication::backend::Backend;
+use replication::config::{Autopilot, COMMON_OPTIONS, Conditions, Delivery, Description};
+use replication::{NodeId, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::plan::{MAX_SIMULATED_NODES, WorkloadPlan};
 use schema::resources::Override;
 use schema::units::{NS_PER_MS, nanoseconds};
+use support::options::OptionValues;
 use workloads::federated::Policy;
 
 use super::declared::{Given, OptionGroup, arguments};
@@ -100,7 +100,10 @@ pub(crate) fn description_of(value: &str) -> &'static Description {
 
 /// Returns the backends that this program implements itself.
 fn own_backends() -> impl Iterator<Item = &'static Description> {
-    replication::backends().iter().map(|entry| entry.description).filter(|backend| !backend.is_external)
+    replication::backend::backends()
+        .iter()
+        .map(|entry| entry.description)
+        .filter(|backend| !backend.is_external)
 }
 
 /// Strips the final period, as clap does for help taken from doc comments.
@@ -115,7 +118,7 @@ pub(super) struct BackendOptions;
 impl OptionGroup for BackendOptions {
     fn arguments() -> Vec<Arg> {
         let mut all = arguments(&COMMON_OPTIONS, "Replication");
-        for Backend { description, .. } in replication::backends() {
+        for Backend { description, .. } in replication::backend::backends() {
             for flag in description.flags {
                 // Backends may share a flag, which is then listed under the first of them.
                 if all.iter().any(|known| known.get_id() == flag.name) {

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use replication::NodeId;
-use replication::support::options::word;
 use schema::exit::Usage;
 use schema::inventory::Inventory;
 use schema::link::{self, Topology};
 use schema::plan::{CaptureMode, Member, PlacementKind, Plan};
+use support::options::word;
 
 use super::backend::BackendArgs;
 use super::hosts::{HostArgs, PortArgs};

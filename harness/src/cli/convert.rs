@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use replication::store::settings::StorageMedium;
+use replication::config::StorageMedium;
 use schema::exit::Usage;
 use schema::fault::replay::{self, Replay};
 use schema::inventory::Inventory;

@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use replication::support::options::{OptionSpec, OptionTable, OptionValues, Syntax};
+use support::options::{OptionSpec, OptionTable, OptionValues, Syntax};
 
 /// How a default begins in a help text.
 pub(super) const DEFAULT_PREFIX: &str = "[default: ";

@@ -34,8 +34,8 @@ pub use experiment::{
     ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, run_options,
 };
 pub use hosts::{HostArgs, PortArgs};
-use replication::support::options::parse_word;
 pub use run::RunArgs;
+use support::options::parse_word;
 pub use values::Part;
 use workloads::federated::{Config, EngineKind, Partition};
 

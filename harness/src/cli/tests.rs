@@ -5,8 +5,8 @@ use std::path::Path;
 use clap::{CommandFactory as _, Parser as _};
 use protocols::gossip::Thousandths;
 use protocols::{Gossip, Local, Raft, RaftSubset};
-use replication::store::settings::CommonOptions;
-use replication::{Autopilot, Payload, Settings};
+use replication::Settings;
+use replication::config::{Autopilot, CommonOptions, Payload};
 use schema::plan::{Trial, WorkloadPlan};
 use schema::shell;
 
@@ -190,7 +190,10 @@ fn every_backend_has_defaults_that_fit_it() {
     let raft = plan(&[]);
     assert_eq!((raft.options, raft.common.payload), (Raft.into(), Payload::Digest));
     assert_eq!(plan(&["--workload", "kv"]).common.payload, Payload::Inline);
-    assert_eq!((raft.common.election_timeout_hi_ns, raft.common.heartbeat_ns), (2_000_000_000, 100_000_000));
+    assert_eq!(
+        (raft.common.election_timeout.hi_ns(), raft.common.heartbeat_ns),
+        (2_000_000_000, 100_000_000)
+    );
     let subset = plan(&["--backend", "raft-subset"]);
     assert_eq!(subset.options, RaftSubset { voters: 3 }.into());
     assert_eq!(raft.common.autopilot, Some(Autopilot { voter_grace_ns: 10_000_000_000, min_voters: 3 }));
@@ -210,9 +213,9 @@ fn every_backend_has_defaults_that_fit_it() {
 fn timers_of_large_clusters_are_longer_unless_they_are_given() {
     let timers = |words: &str| {
         let words = format!("--placement simulated --engine none --nodes 400 {words}");
-        let CommonOptions { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } =
+        let CommonOptions { election_timeout, heartbeat_ns, .. } =
             plan(&words.split_whitespace().collect::<Vec<_>>()).common;
-        [election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
+        [election_timeout.from_ms, election_timeout.to_ms, heartbeat_ns / 1_000_000]
     };
     assert_eq!(timers(""), [2000, 4000, 200]);
     assert_eq!(timers("--backend gossip"), [2000, 4000, 500]);
@@ -250,9 +253,8 @@ fn timers_of_slow_links_are_longer() {
     let timers = |words: &str| {
         let words = format!("--placement netns --engine none {words}");
         let settings = plan(&words.split_whitespace().collect::<Vec<_>>());
-        let CommonOptions { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } =
-            settings.common;
-        [election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
+        let CommonOptions { election_timeout, heartbeat_ns, .. } = settings.common;
+        [election_timeout.from_ms, election_timeout.to_ms, heartbeat_ns / 1_000_000]
     };
     assert_eq!(timers("--link lan"), [1000, 2000, 100]);
     assert_eq!(timers("--link delay_ms=100"), [1500, 3000, 300]);

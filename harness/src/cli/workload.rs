@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use clap::{Arg, Args, ValueEnum};
-use replication::store::settings::Description;
-use replication::support::options::word;
+use replication::config::Description;
 use schema::exit::Usage;
 use schema::plan::options::{federated, flower, kv};
 use schema::plan::{PlacementKind, WorkloadPlan};
 use serde::Serialize;
+use support::options::word;
 
 use super::declared::{Given, OptionGroup, arguments};
 

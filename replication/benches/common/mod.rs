@@ -8,9 +8,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use protocols::Raft;
 use quinn::{Connection, Endpoint};
+use replication::config::{ElectionTimeout, Payload};
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, until};
-use replication::{ElectionTimeout, NodeId, Payload, Settings, StoreConfig};
+use replication::{NodeId, Settings, StoreConfig};
 use tokio::runtime::Runtime;
 
 pub(crate) const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 1000, to_ms: 2000 };

@@ -5,10 +5,10 @@
 use bytes::Bytes;
 use protocols::gossip::bench::Neighbourhood;
 use protocols::raft::bench::Proposal;
-use replication::net::transport::frame::{self, Status};
-use replication::net::transport::{Class, Frame};
 use replication::testkit::conformance::parameters;
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
+use transport::frame::{self, Status};
+use transport::{Class, Frame};
 
 /// Size in bytes of the CIFAR-10 model that the federated job trains, and thus of a typical checkpoint.
 pub(crate) const CHECKPOINT_BYTES: usize = 248_024;

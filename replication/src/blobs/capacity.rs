@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use storage::StorageError;
+
 use super::Blobs;
 use super::index::Fit;
-use super::storage::StorageError;
 use crate::checkpoint::{Digest, Slot};
 
 /// Free space that received chunks leave beyond the database's reserve, so that the disk does not count as full

@@ -1,7 +1,8 @@
 //! Lets the orders for one blob take turns at their receiver, so that it does not pull the same bytes twice.
 
 use std::collections::VecDeque;
-use std::sync::{MutexGuard, PoisonError};
+
+use parking_lot::MutexGuard;
 
 use super::Blobs;
 use crate::checkpoint::{Digest, Slot};
@@ -45,7 +46,7 @@ impl Drop for Intake {
 
 impl Blobs {
     fn intakes(&self) -> MutexGuard<'_, Intakes> {
-        self.0.intakes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.intakes.lock()
     }
 
     fn first_intake(&self, digest: Digest) -> Option<u64> {

@@ -15,6 +15,8 @@
 //!   chunker  chunk boundaries (no I/O)
 //!   layout   positions of tensors in a file (no I/O)
 //!   upkeep   garbage collection and scrubbing
+//!   threads  the pool for slow work
+//!   transfer moves blobs between nodes
 //! ```
 //!
 //! A blob is stored as chunks in the chunk file, with a manifest in the database that lists them. A *small* blob fits
@@ -36,19 +38,19 @@ mod outbound;
 mod pinned;
 mod promises;
 mod space;
-pub mod storage;
 mod tags;
-#[doc(hidden)]
-pub mod transfer;
+mod threads;
+pub(crate) mod transfer;
 mod upkeep;
 mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -60,6 +62,12 @@ use self::intake::Intakes;
 pub(crate) use self::intake::{Intake, Ordered};
 #[cfg(feature = "fuzz")]
 pub use self::layout::fuzz_layout;
+use storage::{Storage, StorageError};
+use support::changes::Changes;
+use support::limit::Limit;
+use support::pool::Assembly;
+use support::{Epoch, NodeId};
+
 use self::outbound::Outbound;
 pub(crate) use self::outbound::Sender;
 pub(crate) use self::pinned::Incoming;
@@ -68,17 +76,16 @@ pub(crate) use self::promises::Promise;
 pub use self::promises::Renewal;
 pub use self::tags::Tagged;
 use self::transfer::Links;
+pub use self::transfer::{
+    Announcement, BlobRef, Courier, Transfer, Transfers, frame_timeout, processing_time, provision_timeout,
+    stall_timeout,
+};
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
-use crate::blobs::storage::{Storage, StorageError};
-use crate::checkpoint::pool::Assembly;
 use crate::checkpoint::{
-    Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId, Record, Slot,
-    max_parameter_bytes,
+    Blob, CheckpointId, Chunk, Digest, MAX_CHUNK_BYTES, Manifest, Record, Slot, max_parameter_bytes,
 };
 use crate::error::StoreError;
-use crate::support::changes::Changes;
-use crate::support::limit::Limit;
 
 /// Number of unsynced chunks that triggers a background sync. It bounds how much a peer must resend after
 /// this node restarts.
@@ -90,11 +97,6 @@ const UNLOAD_AFTER_BLOBS: Limit<usize> = Limit::new("blobs per unloading", 16, 1
 /// Number of unsynced chunks at which a writer stops to sync them. This keeps the final sync of a transfer
 /// short.
 const MAX_UNSYNCED_CHUNKS: Limit<usize> = Limit::new("unsynced chunks", 256, 1);
-
-/// Number of threads that hash, compress, read and write chunks. They form a small fixed pool because the
-/// allocator caches freed buffers per thread. Tokio's blocking pool starts more threads under load, and using
-/// it doubles a node's memory use.
-const CHUNK_THREADS: usize = 4;
 
 /// Limit on the stored bytes that a replica re-reads to check for damage when a new checkpoint reuses its
 /// chunks. A slow SD card reads this much in three seconds. The chunks that have gone unchecked the longest
@@ -127,6 +129,7 @@ pub struct Blobs(Arc<Shared>);
 struct Shared {
     index: Mutex<Index>,
     storage: Option<Storage>,
+    is_simulated: AtomicBool,
     /// Held during a sync of the chunk file, until the rows of the synced chunks are queued.
     syncing: Mutex<()>,
     /// Notified when chunks arrive, and when a blob is complete or released.
@@ -156,28 +159,6 @@ impl Drop for Claim {
 impl fmt::Debug for Blobs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Blobs").field("storage", &self.0.storage).finish_non_exhaustive()
-    }
-}
-
-/// Returns whether the runtime has a single thread, as in a simulation.
-fn is_simulated() -> bool {
-    Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
-}
-
-/// Runs `work` on a blocking thread if `blocks` is true. A simulation runs it inline, to stay deterministic.
-pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if !blocks || is_simulated() {
-        return work();
-    }
-    static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
-        Builder::new_current_thread().max_blocking_threads(CHUNK_THREADS).thread_name("chunks").build()
-    });
-    let pool = POOL.as_ref().map_or_else(|_| Handle::current(), |pool| pool.handle().clone());
-    match pool.spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
-        Ok(output) => output,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down.
-        Err(Err(_)) => std::future::pending().await,
     }
 }
 
@@ -221,20 +202,34 @@ impl Blobs {
         for (name, tag) in storage.load(TAGS)? {
             index.restore_tag(storage.decode(&name)?, storage.decode(&tag)?);
         }
-        Ok(Self(Arc::new(Shared { index: Mutex::new(index), storage: Some(storage), ..Shared::default() })))
+
+        let is_simulated = storage.is_simulated().into();
+        let index = Mutex::new(index);
+        Ok(Self(Arc::new(Shared { index, storage: Some(storage), is_simulated, ..Shared::default() })))
+    }
+
+    /// Makes this store do all work on the calling thread, as virtual time requires. A store on a simulated disk or
+    /// network does so by itself.
+    pub fn simulate(&self) {
+        self.0.is_simulated.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs `work` on another thread if it `blocks`, except in a simulation.
+    async fn offload<T: Send + 'static>(&self, blocks: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if blocks && !self.0.is_simulated.load(Ordering::Relaxed) { threads::run(work).await } else { work() }
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
-        self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.index.lock()
     }
 
     pub(crate) fn outbound(&self) -> MutexGuard<'_, Outbound> {
-        self.0.outbound.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.outbound.lock()
     }
 
     /// Returns the table of links, which a store and its couriers share.
     pub(crate) fn links(&self) -> MutexGuard<'_, Links> {
-        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.links.lock()
     }
 
     /// Claims the transfer of `digest` to `node`, unless one is running.
@@ -277,7 +272,7 @@ impl Blobs {
         if let Some(storage) = &self.0.storage {
             storage.chunks().pass_gate().await;
         }
-        offload(self.is_on_disk(), work).await
+        self.offload(self.is_on_disk(), work).await
     }
 
     pub(crate) fn is_on_disk(&self) -> bool {
@@ -393,7 +388,7 @@ impl Blobs {
     async fn recheck(&self, digest: Digest) {
         if let Some(chunk) = self.single_chunk(digest) {
             let blobs = self.clone();
-            offload(true, move || drop(blobs.read_chunk(&chunk))).await;
+            self.offload(true, move || drop(blobs.read_chunk(&chunk))).await;
         }
     }
 
@@ -429,7 +424,7 @@ impl Blobs {
                     due.iter().for_each(|chunk| drop(blobs.read_chunk(chunk)));
                     incoming
                 };
-                let incoming = offload(true, begin).await;
+                let incoming = self.offload(true, begin).await;
                 self.0.changes.notify();
                 Some(incoming)
             }
@@ -556,7 +551,7 @@ impl Blobs {
     /// on disk I/O.
     fn sync(&self) -> Result<(), StorageError> {
         let Some(storage) = &self.0.storage else { return Ok(()) };
-        let _syncing = self.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _syncing = self.0.syncing.lock();
         let chunks = std::mem::take(&mut self.index().unsynced);
         if !chunks.is_empty() {
             storage.sync_chunks()?;

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::checkpoint::{Digest, NodeId};
+use support::NodeId;
+
+use crate::checkpoint::Digest;
 
 /// Number of blobs whose receivers are remembered.
 const REMEMBERED_BLOBS: usize = 16;

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use storage::StorageError;
+use support::pool;
 
 use super::index::{Content, Entry, Purpose};
-use super::{Blobs, Promise, Renewal, offload};
-use crate::blobs::storage::StorageError;
+use super::{Blobs, Promise, Renewal};
 use crate::checkpoint::{
     Blob, Checkpoint, CheckpointId, Chunk, Digest, FileEntry, FileKind, Manifest, Metadata, Record,
-    max_parameter_bytes, pool,
+    max_parameter_bytes,
 };
 use crate::error::StoreError;
 
@@ -176,7 +177,7 @@ impl PinnedBlob {
             return Some(root);
         }
         let blob = self.clone();
-        offload(true, move || blob.chunk(0)).await
+        self.0.blobs.offload(true, move || blob.chunk(0)).await
     }
 
     fn chunk_at(&self, index: u32) -> Option<Chunk> {
@@ -208,7 +209,7 @@ impl PinnedBlob {
             let blob = self.clone();
             let indices = indices.clone();
             let read = move || indices.into_iter().map(|index| blob.chunk(index).ok_or(index)).collect();
-            let damaged: u32 = match offload(blobs.is_on_disk(), read).await {
+            let damaged: u32 = match blobs.offload(blobs.is_on_disk(), read).await {
                 Ok(chunks) => return Ok(chunks),
                 Err(damaged) => damaged,
             };
@@ -342,7 +343,11 @@ impl Incoming {
     pub(crate) async fn verify(&self) {
         let blob = self.0.clone();
         let count = self.manifest().map_or(1, |manifest| manifest.chunks().len());
-        offload(true, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
+        self.0
+            .0
+            .blobs
+            .offload(true, move || (0..count as u32).for_each(|index| drop(blob.chunk(index))))
+            .await;
     }
 
     /// Stores verified `chunks`, each with its index. If they do not fit, also frees those received earlier.
@@ -416,7 +421,7 @@ impl Checkpoint<PinnedBlob> {
     /// Reads the whole checkpoint into memory.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] if the checkpoint exceeds [`MAX_PARAMETER_BYTES`](crate::MAX_PARAMETER_BYTES), or
+    /// [`StoreError::TooLarge`] if the checkpoint exceeds [`MAX_PARAMETER_BYTES`](crate::checkpoint::MAX_PARAMETER_BYTES), or
     /// [`StoreError::Missing`] if it is damaged beyond repair.
     pub async fn load(self) -> Result<Checkpoint, StoreError> {
         let (Record { id, bytes, metadata, .. }, blob) = self.into_parts();

@@ -9,9 +9,10 @@
 //! - The leader has abandoned the write without proposing it.
 
 use serde::{Deserialize, Serialize};
+use support::Epoch;
+use support::limit::Limit;
 
-use crate::checkpoint::{CheckpointId, Digest, Epoch};
-use crate::support::limit::Limit;
+use crate::checkpoint::{CheckpointId, Digest};
 
 /// Limit on the total size of the promised blobs of one epoch. Above it, a node refuses the bytes of a write
 /// until the earlier writes of its slot are decided. The oldest write of a slot is never refused, so a
@@ -125,8 +126,10 @@ impl Promises {
 
 #[cfg(test)]
 mod tests {
+    use support::NodeId;
+
     use super::*;
-    use crate::checkpoint::{NodeId, Slot};
+    use crate::checkpoint::Slot;
 
     const LARGE: u64 = 35_000_000;
 

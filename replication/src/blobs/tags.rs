@@ -1,7 +1,8 @@
 //! Tags: names under which the application keeps blobs on this node, also across restarts. They are not replicated.
 
+use storage::StorageError;
+
 use super::index::Tag;
-use super::storage::StorageError;
 use super::{Blobs, PinnedBlob};
 
 /// A blob that is kept by a [tag](Blobs::tag).

@@ -1,15 +1,14 @@
 //! Background work of a chunk store on disk: syncing chunks, collecting garbage, checking both files for
 //! damage (the scrub), and requesting repairs.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
+use storage::GROUP_BYTES;
+use support::limit::Limit;
 use tokio::time::{sleep, timeout};
 
-use super::storage::GROUP_BYTES;
-use super::{Blobs, Incoming, offload};
+use super::{Blobs, Incoming};
 use crate::checkpoint::{Chunk, Digest};
-use crate::support::limit::Limit;
 
 /// Interval for evicting expired blobs, for flushing queued rows, and for retrying garbage collection on a full disk.
 const UPKEEP_INTERVAL: Limit<Duration> = Limit::new("upkeep interval", 5000, 1000);
@@ -98,7 +97,7 @@ impl Blobs {
             garbage.iter().for_each(|range| file.discard(range));
             // Wait for any running sync before freeing the ranges. Otherwise a new chunk could be written to
             // one of the ranges, and the sync would record it as durable in place of the old chunk.
-            let _syncing = blobs.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _syncing = blobs.0.syncing.lock();
             garbage.into_iter().for_each(|range| blobs.index().space.free(range));
             file.truncate(|| blobs.index().space.end());
         };
@@ -122,11 +121,11 @@ impl Blobs {
             }
 
             let cached = storage.clone();
-            offload(true, move || cached.chunks().uncache()).await;
+            self.offload(true, move || cached.chunks().uncache()).await;
             let mut after = None;
             while let Some(chunk) = self.update(|index, _| index.chunk_after(after)) {
                 let blobs = self.clone();
-                offload(true, move || drop(blobs.read_chunk(&chunk))).await;
+                self.offload(true, move || drop(blobs.read_chunk(&chunk))).await;
                 pace(chunk.bytes.into()).await;
                 after = Some(chunk.digest);
             }
@@ -178,7 +177,7 @@ impl Blobs {
             let request = repairs.borrow().requested;
             if !self.index().unreadable().is_empty() {
                 let blobs = self.clone();
-                offload(true, move || blobs.reread_chunks()).await;
+                self.offload(true, move || blobs.reread_chunks()).await;
             }
 
             let chunked = |(digest, entry): (_, &super::index::Entry)| entry.chunks().first().map(|_| digest);

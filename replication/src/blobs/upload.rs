@@ -3,13 +3,14 @@
 use std::fmt;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
+use storage::StorageError;
 
 use super::chunker::Chunker;
-use super::{Blobs, PinnedBlob, offload};
-use crate::blobs::storage::StorageError;
+use super::{Blobs, PinnedBlob};
 use crate::checkpoint::{
     Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
     MAX_MANIFEST_BYTES, Manifest, Paths, Slot, max_parameter_bytes,
@@ -28,7 +29,7 @@ const ENTRY_BYTES: usize = 40;
 /// Why an [`Upload`] failed. All its data is discarded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UploadError {
-    /// The upload exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`](crate::MAX_PARAMETER_BYTES) in a store without a disk.
+    /// The upload exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`](crate::checkpoint::MAX_PARAMETER_BYTES) in a store without a disk.
     #[error("the checkpoint exceeds the limit of {limit} bytes")]
     TooLarge {
         /// The limit in bytes.
@@ -92,10 +93,6 @@ impl Drop for State {
     }
 }
 
-fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Upload {
     pub(super) fn new(blobs: Blobs, is_folder: bool) -> Self {
         let state = State {
@@ -119,7 +116,7 @@ impl Upload {
     /// [reserved](Blobs::reserve_for) for other slots, if it is larger than that space.
     #[must_use]
     pub fn of_slot(self, slot: Slot) -> Self {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let spare_bytes = state.blobs.index().reserved_bytes(Some(slot));
         state.spare_bytes = spare_bytes;
         drop(state);
@@ -146,16 +143,16 @@ impl Upload {
     /// # Panics
     /// If this is the upload of a single file.
     pub async fn next_entry(&mut self, entry: FileEntry) -> Result<(), UploadError> {
-        locked(&self.state).paths.insert(&entry)?;
+        self.state.lock().paths.insert(&entry)?;
         let path = &entry.path.clone();
         let target_bytes = match &entry.kind {
             FileKind::Symlink(target) | FileKind::HardLink(target) => target.len(),
             _ => 0,
         };
-        if !locked(&self.state).pack_small_file() {
+        if !self.state.lock().pack_small_file() {
             self.end_chunk().await?;
         }
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let Some(files) = &mut state.files else { panic!("next_file requires a folder upload") };
         files.push(FileEntry { bytes: 0, ..entry });
         state.chunker = Chunker::default();
@@ -171,7 +168,7 @@ impl Upload {
     /// If this is a folder and its current entry is not a regular file.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
         for bytes in bytes.chunks(BATCH_BYTES) {
-            if locked(&self.state).append(bytes)? >= BATCH_BYTES {
+            if self.state.lock().append(bytes)? >= BATCH_BYTES {
                 self.blocking(|state| state.cut(false)).await?;
             }
         }
@@ -196,7 +193,7 @@ impl Upload {
     ) -> Result<(), UploadError> {
         self.next_file(path).await?;
         self.end_chunk().await?;
-        if !locked(&self.state).reuse(source, &range)? {
+        if !self.state.lock().reuse(source, &range)? {
             let mut parts = pin!(source.read(range));
             while let Some(bytes) = parts.try_next().await.map_err(|_| UploadError::DamagedSource)? {
                 self.write(&bytes).await?;
@@ -207,7 +204,7 @@ impl Upload {
 
     async fn end_chunk(&self) -> Result<(), UploadError> {
         let is_cut = |state: &State| state.buffer.len() == state.cut;
-        if is_cut(&locked(&self.state)) { Ok(()) } else { self.blocking(|state| state.cut(true)).await }
+        if is_cut(&self.state.lock()) { Ok(()) } else { self.blocking(|state| state.cut(true)).await }
     }
 
     /// Completes the upload and returns its blob. The blob is kept while the returned handle exists or a
@@ -217,18 +214,18 @@ impl Upload {
     /// See [`UploadError`].
     pub async fn finish(self) -> Result<PinnedBlob, UploadError> {
         let blob = self.blocking(State::finish).await?;
-        locked(&self.state).blobs.index().uploaded = Some(blob.digest());
+        self.state.lock().blobs.index().uploaded = Some(blob.digest());
         Ok(blob)
     }
 
     async fn blocking<T: Send + 'static>(&self, work: fn(&mut State) -> T) -> T {
         let state = self.state.clone();
-        let writes_to = locked(&self.state).chunk_store();
-        let work = move || work(&mut locked(&state));
-        match writes_to {
-            Some(blobs) => blobs.offload_write(work).await,
-            None => offload(true, work).await,
-        }
+        let (blobs, writes_chunks) = {
+            let state = self.state.lock();
+            (state.blobs.clone(), state.writes_chunks())
+        };
+        let work = move || work(&mut state.lock());
+        if writes_chunks { blobs.offload_write(work).await } else { blobs.offload(true, work).await }
     }
 }
 
@@ -238,9 +235,9 @@ impl State {
         self.files.is_none() && self.size <= MAX_CHUNK_BYTES as u64
     }
 
-    /// Returns the chunk store, if the upload writes to its chunk file.
-    fn chunk_store(&self) -> Option<Blobs> {
-        (self.blobs.is_on_disk() && !self.is_plain()).then(|| self.blobs.clone())
+    /// Returns whether the bytes go to the chunk file.
+    fn writes_chunks(&self) -> bool {
+        self.blobs.is_on_disk() && !self.is_plain()
     }
 
     /// Adds `bytes` to the buffer. Returns how many buffered bytes are not part of a chunk yet.

@@ -2,8 +2,6 @@
 
 mod manifest;
 mod pointer;
-#[doc(hidden)]
-pub mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,47 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+pub use storage::MAX_CHUNK_BYTES;
+use support::{Epoch, NodeId, pool, work};
 
 pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES};
-pub use self::manifest::{FileEntry, FileKind, InvalidPath, MAX_CHUNK_BYTES, Manifest, Paths};
+pub use self::manifest::{FileEntry, FileKind, InvalidPath, Manifest, Paths};
 pub(crate) use self::pointer::Pointer;
-use crate::support::work;
-
-/// The id of a node, which is unique within its cluster.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct NodeId(pub u64);
-
-impl fmt::Display for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
-}
-
-/// One aggregator's term of leadership, used as a fencing token. Displayed as `counter@node`.
-///
-/// Under Raft the counter is the term. An epoch has at most one aggregator, because the node is part of it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Epoch {
-    /// Grows with every change of aggregator.
-    pub counter: u64,
-    /// The aggregator of this epoch.
-    pub node: NodeId,
-}
-
-impl Epoch {
-    /// Formats an optional epoch, using "none" for `None`.
-    #[must_use]
-    pub fn describe(epoch: Option<Self>) -> String {
-        epoch.map_or_else(|| "none".into(), |epoch| epoch.to_string())
-    }
-}
-
-impl fmt::Display for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.counter, self.node)
-    }
-}
 
 /// The point in a training round at which a checkpoint was taken. The phases are ordered as they occur in a
 /// round, and follow Fig. 1 of Dautov and Husom (2024).
@@ -247,7 +210,7 @@ pub struct Blob {
 
 impl Blob {
     /// Hashes `bytes`. Above [`MAX_CHUNK_BYTES`] they are split into fixed-size chunks, so the digest differs
-    /// from that of the same bytes in an [`Upload`](crate::Upload), which uses content-defined chunking.
+    /// from that of the same bytes in an [`Upload`](crate::blobs::Upload), which uses content-defined chunking.
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         let manifest = (bytes.len() > MAX_CHUNK_BYTES).then(|| Arc::new(Manifest::of_fixed_chunks(&bytes)));
@@ -302,7 +265,7 @@ pub const MAX_CHECKPOINT_BYTES: u64 = 128 << 30;
 
 /// Maximum size of a checkpoint that is written or read as a single buffer in memory, in bytes. Larger
 /// checkpoints must be streamed.
-pub const MAX_PARAMETER_BYTES: u64 = 256 * 1024 * 1024;
+pub const MAX_PARAMETER_BYTES: u64 = transport::MAX_BODY_BYTES;
 
 static PARAMETER_LIMIT_BYTES: AtomicU64 = AtomicU64::new(MAX_PARAMETER_BYTES);
 
@@ -368,7 +331,7 @@ impl Default for Holders {
 
 /// The state of a job at one point in a round: a [`Record`] and the bytes that match it.
 ///
-/// The bytes are either a [`Blob`] in memory, or a [`PinnedBlob`](crate::PinnedBlob) of any size in a node's
+/// The bytes are either a [`Blob`] in memory, or a [`PinnedBlob`](crate::blobs::PinnedBlob) of any size in a node's
 /// chunk store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint<B = Blob> {

@@ -63,8 +63,10 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
+    use support::Epoch;
+
     use super::*;
-    use crate::checkpoint::{CheckpointId, Epoch};
+    use crate::checkpoint::CheckpointId;
 
     fn record() -> Record {
         let id = CheckpointId::of_round(1, Epoch::default());

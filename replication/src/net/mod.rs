@@ -1,7 +1,9 @@
-//! The network layer: authenticated requests between nodes, their encoding and their timeouts.
+//! The network: the [`transport`] between nodes, the encoding of messages, and their timeouts.
 
-mod handshake_slots;
-pub mod liveness;
-pub mod timers;
-pub mod transport;
+pub(crate) mod timers;
 pub mod wire;
+
+#[doc(no_inline)]
+pub use transport;
+
+pub use self::timers::{TimedOut, Timers};

@@ -7,15 +7,15 @@
 //! Progress is observed per connection, not per message. A transfer that is queued behind another one
 //! therefore keeps waiting. This is intended: resending it would not make it faster.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use support::NodeId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
-
-use crate::checkpoint::NodeId;
-use crate::net::transport::Transport;
+use transport::Transport;
 
 /// Every timeout lasts at least this many round trips. Five round trips leave a margin for an election, which
 /// needs three: pre-vote, vote and first heartbeat.
@@ -63,10 +63,6 @@ struct Outages {
     suspected: Notify,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A reply did not arrive in time, or a transfer made no progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("timed out")]
@@ -84,10 +80,10 @@ struct RoundTrips {
 pub struct Timers {
     transport: Arc<dyn Transport>,
     /// The transport on which the application sends checkpoint bytes itself, if any. Its traffic also counts
-    /// as progress; see [`Site::carrier`](crate::Site::carrier).
+    /// as progress; see [`NodeConfig::carries_checkpoints`](crate::NodeConfig::carries_checkpoints).
     carrier: Option<Arc<dyn Transport>>,
     /// Whether the election timeout grows with round-trip times and outages; see
-    /// [`Site::adaptive`](crate::Site::adaptive).
+    /// [`CommonOptions::adaptive`](crate::config::CommonOptions::adaptive).
     adaptive: bool,
     round_trips: Arc<Mutex<RoundTrips>>,
     outages: Arc<Outages>,
@@ -119,7 +115,7 @@ impl Timers {
     /// Returns a timeout of [`ROUND_TRIPS_PER_TIMEOUT`] round trips. `choose` picks the round-trip time from
     /// those of all connected peers, which it receives shortest first.
     fn allowance(&self, choose: impl FnOnce(&[(NodeId, Duration)]) -> Option<Duration>) -> Duration {
-        let mut known = locked(&self.round_trips);
+        let mut known = self.round_trips.lock();
         if known.sorted.is_empty() || known.measured_at.is_none_or(|at| at.elapsed() >= ROUND_TRIPS_MAX_AGE) {
             *known = RoundTrips { measured_at: Some(Instant::now()), sorted: self.transport.round_trips() };
             known.sorted.sort_by_key(|(_, time)| *time);
@@ -173,7 +169,7 @@ impl Timers {
     /// [`election_scale`](Self::election_scale).
     pub fn suspect(&self, leader: NodeId, silence: Duration) {
         if self.adaptive {
-            *locked(&self.outages.suspicion) = Some((leader, silence));
+            *self.outages.suspicion.lock() = Some((leader, silence));
             self.outages.suspected.notify_one();
         }
     }
@@ -181,7 +177,7 @@ impl Timers {
     /// Waits for the next call of [`suspect`](Self::suspect), and returns its arguments.
     pub(crate) async fn next_suspicion(&self) -> (NodeId, Duration) {
         loop {
-            if let Some(suspicion) = locked(&self.outages.suspicion).take() {
+            if let Some(suspicion) = self.outages.suspicion.lock().take() {
                 return suspicion;
             }
             self.outages.suspected.notified().await;
@@ -190,12 +186,12 @@ impl Timers {
 
     /// Records that the link between the leader and a follower was down for `outage`.
     pub(crate) fn learn(&self, outage: Duration) {
-        locked(&self.outages.longest).record(outage, Instant::now());
+        self.outages.longest.lock().record(outage, Instant::now());
     }
 
     /// Returns the election timeout that recent outages call for, without its upper bound.
     pub(crate) fn learned_timeout(&self) -> Duration {
-        locked(&self.outages.longest).at(Instant::now()) * OUTAGE_MARGIN
+        self.outages.longest.lock().at(Instant::now()) * OUTAGE_MARGIN
     }
 
     /// Returns the timeout for a reply: `least`, or five round trips to the most distant peer if that is

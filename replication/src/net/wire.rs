@@ -1,27 +1,27 @@
 //! The encoding of messages, and the tags of those that every protocol shares. The tags 6 and 10 to 31 are
 //! reserved for them; a protocol may use all others.
 
-use crate::net::transport::Frame;
+use transport::Frame;
 #[cfg(feature = "fuzz")]
-use crate::net::transport::Refusal;
-pub use crate::net::transport::head::{decode, encode};
+use transport::Refusal;
+pub use transport::head::{decode, encode};
 
 /// A follower's write, forwarded to the leader.
 pub const FORWARD_PUT: u8 = 6;
 /// A read request from a node that does not store the checkpoint.
 pub const READ: u8 = 10;
 /// A request to join or leave the cluster, to the aggregator.
-pub const MEMBERSHIP: u8 = 11;
+pub(crate) const MEMBERSHIP: u8 = 11;
 /// Asks for the list of retained checkpoints.
-pub const RECORDS: u8 = 12;
+pub(crate) const RECORDS: u8 = 12;
 /// A deposed aggregator offers its successor a checkpoint that it acknowledged.
 pub const HANDOVER: u8 = 13;
 /// A leaving node asks the aggregator to move its copies to other nodes.
-pub const EVACUATE: u8 = 14;
+pub(crate) const EVACUATE: u8 = 14;
 /// A request to a holder of checkpoint bytes; see `store::holders`.
-pub const HOLDER: u8 = 26;
+pub(crate) const HOLDER: u8 = 26;
 /// A request with which the leader compares links; see `store::autopilot`.
-pub const LINKS: u8 = 28;
+pub(crate) const LINKS: u8 = 28;
 /// Asks the receiver to send the body back, so that the sender can time the path.
 pub const ECHO: u8 = 29;
 /// Asks a suspected leader whether it has been running all along; see `store::probe`.
@@ -32,14 +32,14 @@ pub const BLOB_UNDER_WAY: u8 = 15;
 pub const BLOB_ORDER: u8 = 16;
 pub const BLOB_PULL: u8 = 17;
 pub const BLOB_AWAIT: u8 = 18;
-pub const BLOB_ABANDONED: u8 = 19;
+pub(crate) const BLOB_ABANDONED: u8 = 19;
 
 /// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks for the
 /// latest state of its own store that the receiver has seen, to find out whether that store was restored from
 /// an old copy.
-pub const ADMISSION_SURVEY: u8 = 24;
+pub(crate) const ADMISSION_SURVEY: u8 = 24;
 /// Asks for a copy of the receiver's database tables, from which the sender rebuilds its lost store.
-pub const ADMISSION_TABLES: u8 = 25;
+pub(crate) const ADMISSION_TABLES: u8 = 25;
 
 /// Returns a response whose head is `value`.
 #[must_use]

@@ -4,7 +4,7 @@
 //! and opens the store. The daemon, the benchmark and the simulation all start nodes this way; they differ
 //! only in [`Network`] and [`Disk`].
 
-pub mod admission;
+pub(crate) mod admission;
 mod network;
 pub mod recover;
 mod suspicion;
@@ -15,27 +15,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use storage::{SimulatedDisk, Storage, StorageError};
+use support::supervisor::Supervisor;
+use support::{Epoch, NodeId};
 use tokio::time::Instant;
+use transport::identity::{self, IdentityError};
+use transport::liveness::LivenessError;
+use transport::quic::BindError;
 
+pub use self::admission::{Bootstrap, ClusterId};
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
 use self::suspicion::Suspicions;
+use crate::backend::StoreConfig;
 use crate::blobs::PinnedBlob;
-use crate::blobs::storage::{SimulatedDisk, Storage, StorageError};
 use crate::blobs::transfer::Courier;
-use crate::checkpoint::{Epoch, NodeId, Record, Slot};
+use crate::checkpoint::{Record, Slot};
+use crate::checkpoint_store::AnyStore;
+use crate::config::{ConfigError, InvalidSetting, Resources};
 use crate::error::StoreError;
 use crate::event::{Observer, Silent};
-use crate::net::liveness::LivenessError;
-use crate::net::transport::identity::{self, IdentityError};
-use crate::net::transport::quic::BindError;
-use crate::node::admission::{Bootstrap, ClusterId, admit, cluster_of, ping};
-use crate::store::backend::StoreConfig;
-use crate::store::config::{ConfigError, Site};
-use crate::store::settings::InvalidSetting;
-use crate::store::suitability::Resources;
-use crate::store::survivor::LogEnd;
-use crate::store::{AnyStore, Protocol, Store};
-use crate::support::supervisor::Supervisor;
+use crate::node::admission::{admit, cluster_of, ping};
+use crate::protocol::{LogEnd, Protocol, Site};
+use crate::store::Store;
 
 /// The configuration of one node, for [`Node::start`].
 ///
@@ -53,14 +54,17 @@ pub struct NodeConfig {
     pub cluster: String,
     /// When this node may form a new cluster.
     pub bootstrap: Bootstrap,
-    /// Whether this node joins a running cluster; see [`Site::joins`].
+    /// Whether this node joins a running cluster instead of bootstrapping one. A joining node's
+    /// `StoreConfig::nodes` lists the node itself and the members that it knows of.
     pub joins: bool,
-    /// The failed node that a joining node replaces; see [`Site::replaces`].
+    /// The failed member that this joining node replaces. For example, a node without storage forgets its
+    /// votes when it restarts, so it must rejoin under a new id and give its old id here. The `raft-subset`
+    /// backend does not need this, because it replaces failed voters automatically.
     pub replaces: Option<NodeId>,
     /// This node's hardware resources, for backends that rank nodes.
     pub resources: Resources,
     /// Whether the application itself delivers checkpoint bytes to the other nodes, over the learning plane,
-    /// so that the store need not send them; see [`Site::carrier`].
+    /// so that the store need not send them. While data moves on that plane, the store waits for the bytes.
     pub carries_checkpoints: bool,
     /// Receives the events of admission and of the store.
     pub observer: Arc<dyn Observer>,
@@ -211,7 +215,7 @@ pub struct Node {
 impl Node {
     /// Starts a node, and returns once it is admitted to its cluster and its store is open.
     ///
-    /// There is no timeout; the event [`StoreEvent::Admission`](crate::StoreEvent::Admission) reports what
+    /// There is no timeout; the event [`StoreEvent::Admission`](crate::event::StoreEvent::Admission) reports what
     /// the node is waiting for. To use the network during that wait, or to cancel the wait cleanly, call
     /// [`Node::bind`] and [`Starting::open_unless`] instead.
     ///
@@ -239,7 +243,7 @@ impl Node {
         self.shell.protocol()
     }
 
-    /// Returns when this node last began to [suspect](crate::StoreEvent::Suspected) the leader of `epoch`. Returns
+    /// Returns when this node last began to [suspect](crate::event::StoreEvent::Suspected) the leader of `epoch`. Returns
     /// `None` if it never has, or if it has suspected a later leader since.
     #[must_use]
     pub fn suspected_since(&self, epoch: Epoch) -> Option<Instant> {
@@ -431,11 +435,8 @@ impl Starting {
             joins: config.joins,
             replaces: config.replaces,
             liveness: planes.liveness.clone(),
-            exchange: config.store.settings.common.exchange,
-            compression: config.store.settings.common.compression,
             carrier: config.carries_checkpoints.then(|| planes.learning.clone()),
             learning: Some(planes.learning.clone()),
-            adaptive: config.store.settings.common.adaptive,
             ..Site::new(planes.replication.clone(), config.observer.clone())
         })
     }
@@ -454,12 +455,13 @@ impl Starting {
     async fn open(self, site: Site) -> Result<Node, NodeError> {
         let storage = site.storage.clone();
         let supervisor = site.supervisor.clone();
-        let election_timeout = Duration::from_nanos(self.config.store.settings.common.election_timeout_hi_ns);
+        let election_timeout =
+            Duration::from_nanos(self.config.store.settings.common.election_timeout.hi_ns());
         let suspicions = Arc::new(Suspicions::new(site.observer.clone(), election_timeout));
         let blobs = Some(site.open_blobs().map_err(ConfigError::from)?);
         let site = Site { blobs, observer: suspicions.clone(), ..site };
         let cluster_id = storage.as_ref().map_or(Ok(None), cluster_of).map_err(ConfigError::from)?;
-        let store = Store::open(self.config.store, site).await?;
+        let store = self.config.store.open(site).await?;
         let shell = store.clone();
         tracing::info!(node = %self.planes.replication.local(), %store, "store open");
         Ok(Node { planes: self.planes, store, cluster_id, storage, shell, supervisor, suspicions })

@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use support::NodeId;
+use transport::identity::{Identity, Plane};
+use transport::liveness::{Liveness, LivenessCount, TcpLiveness};
+use transport::quic::corrupt::Corruption;
+use transport::quic::impair::{self, Impairment, InjectedFaults};
+use transport::quic::{BindError, HANDSHAKE_TIMEOUT, Peers, QuicConfig, QuicTransport};
+use transport::{IdleTimeouts, Transport};
 
 use super::NodeError;
-use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
-use crate::net::liveness::{Liveness, LivenessCount, TcpLiveness};
-use crate::net::transport::identity::{Identity, Plane};
-use crate::net::transport::quic::corrupt::Corruption;
-use crate::net::transport::quic::impair::{self, Impairment, InjectedFaults};
-use crate::net::transport::quic::{BindError, HANDSHAKE_TIMEOUT, Peers, QuicConfig, QuicTransport};
-use crate::net::transport::{IdleTimeouts, Transport};
-use crate::store::backend::{Settings, StoreConfig};
+use crate::backend::{Settings, StoreConfig};
+use crate::checkpoint::MAX_PARAMETER_BYTES;
 
 /// Minimum time without any packet from a peer before a connection on the replication plane is closed. The
 /// time can be long, because stores detect failures with their own heartbeats.
@@ -177,7 +178,7 @@ impl QuicNetwork {
             Plane::Replication => &self.faults.replication,
         };
         let nodes = self.hosts.len() as u32;
-        let timeouts = IdleTimeouts::of(plane, self.learning, &store.settings, nodes.into());
+        let timeouts = self.learning.idle_timeouts(plane, &store.settings, nodes.into());
 
         let seed = store.seed ^ self.identity.node().0;
         // Mixing in the port gives each plane a different sequence of packet losses.
@@ -310,13 +311,13 @@ impl Planes {
     }
 }
 
-impl IdleTimeouts {
-    /// Returns the timeouts of `plane` in a cluster of `nodes` nodes.
+impl LearningPlane {
+    /// Returns the timeouts of `plane` in a cluster of `nodes` nodes with this learning plane.
     #[must_use]
-    pub fn of(plane: Plane, learning: LearningPlane, store: &Settings, nodes: u64) -> Self {
+    pub fn idle_timeouts(self, plane: Plane, store: &Settings, nodes: u64) -> IdleTimeouts {
         let silence = silence(store, nodes).max(match plane {
-            Plane::Learning if learning.detects_failures => Duration::ZERO,
-            Plane::Replication if !learning.detects_failures => STORES_SILENCE_BESIDE_JOBS,
+            Plane::Learning if self.detects_failures => Duration::ZERO,
+            Plane::Replication if !self.detects_failures => STORES_SILENCE_BESIDE_JOBS,
             _ => STORES_SILENCE,
         });
         // A failed peer is noticed after up to one keep-alive interval plus the idle timeout, so the two must
@@ -324,7 +325,7 @@ impl IdleTimeouts {
         let keep_alive = silence / 4;
         let quiet_keep_alive =
             MIN_QUIET_KEEP_ALIVE.max(QUIET_KEEP_ALIVE_PER_NODE * nodes as u32).max(keep_alive);
-        Self { keep_alive, idle_timeout: silence - keep_alive, quiet_keep_alive }
+        IdleTimeouts { keep_alive, idle_timeout: silence - keep_alive, quiet_keep_alive }
     }
 }
 
@@ -332,7 +333,7 @@ impl IdleTimeouts {
 /// at least `LEAST_SILENCE`, and at least `TIMEOUT_PER_NODE` for each node.
 fn silence(store: &Settings, nodes: u64) -> Duration {
     let (_, longest_detection_ns) = store.detection_ns();
-    silence_after(longest_detection_ns, store.common.election_timeout_hi_ns, nodes)
+    silence_after(longest_detection_ns, store.common.election_timeout.hi_ns(), nodes)
 }
 
 fn silence_after(detection_ns: u64, election_timeout_ns: u64, nodes: u64) -> Duration {

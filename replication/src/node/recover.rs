@@ -7,15 +7,16 @@
 
 use std::path::{Path, PathBuf};
 
+use storage::{Storage, StorageError};
+use support::NodeId;
+
 use super::{Node, admission};
+use crate::backend::backends;
 use crate::blobs::Blobs;
-use crate::blobs::storage::{Storage, StorageError};
-use crate::checkpoint::{NodeId, Record};
-use crate::store::archive::{CHECKPOINTS, NODE_STATE};
-use crate::store::backend::backends;
-use crate::store::records;
+use crate::checkpoint::Record;
+use crate::protocol::{CHECKPOINTS, NODE_STATE, records};
+use crate::store::Survivor;
 use crate::store::refill::Salvaged;
-use crate::store::survivor::Survivor;
 
 /// A node's database file, and the node and cluster that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]

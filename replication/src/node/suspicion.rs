@@ -1,11 +1,12 @@
 //! Remembers since when the store has suspected a leader.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use support::Epoch;
 use tokio::time::Instant;
 
-use crate::checkpoint::Epoch;
 use crate::event::{Observer, StoreEvent};
 
 /// Consecutive suspicions of one leader. A store repeats its suspicion whenever an election fails.
@@ -30,7 +31,7 @@ impl Suspicions {
     }
 
     pub(super) fn since(&self, epoch: Epoch) -> Option<Instant> {
-        let streak = *self.streak.lock().unwrap_or_else(PoisonError::into_inner);
+        let streak = *self.streak.lock();
         streak.filter(|streak| streak.epoch == epoch).map(|streak| streak.first)
     }
 }
@@ -39,7 +40,7 @@ impl Observer for Suspicions {
     fn observe(&self, event: StoreEvent) {
         if let StoreEvent::Suspected { epoch: Some(epoch), .. } = event {
             let now = Instant::now();
-            let mut streak = self.streak.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut streak = self.streak.lock();
             let ongoing = streak.filter(|streak| streak.epoch == epoch && now - streak.last <= self.max_gap);
             *streak = Some(Streak { epoch, first: ongoing.map_or(now, |streak| streak.first), last: now });
         }

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use super::contract::Receipt;
-use super::protocol::Context;
+use support::{Epoch, NodeId};
+use transport::{Class, Frame, Transport, TransportError};
+
 use crate::blobs::PinnedBlob;
 use crate::blobs::transfer::Transfers;
-use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Record};
+use crate::checkpoint_store::Receipt;
 use crate::error::StoreError;
-use crate::net::transport::{Class, Frame, Transport, TransportError};
 use crate::net::wire;
+use crate::protocol::Context;
 
 /// Delay before retrying a request to a peer that is only partly connected. Each peer has a control and a
 /// bulk connection, and the one that the request needs may not be established yet.

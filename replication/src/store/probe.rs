@@ -1,6 +1,6 @@
 //! Finds out whether a suspicion of the leader was false, so that the election timeout can learn from it.
 //!
-//! A protocol reports a suspicion with [`Timers::suspect`](crate::Timers::suspect). The store then probes the
+//! A protocol reports a suspicion with [`Timers::suspect`](crate::net::Timers::suspect). The store then probes the
 //! suspect. If the same process answers, and only after a delay, the link was down and a longer timeout would have
 //! outlasted the outage. A node that has crashed never answers, or answers as a new process, and so teaches nothing.
 //! Neither does a pause of either process, as by SIGSTOP or swapping: it says nothing about the links, and a leader
@@ -10,19 +10,19 @@
 //! suspicions, thus keep the timeout from decaying. On a link without outages, no probe is sent until the leader fails.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use support::{Epoch, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use transport::{Class, Frame};
 
-use super::protocol::Context;
-use crate::checkpoint::{Epoch, NodeId};
 use crate::net::timers::MAX_GROWTH;
-use crate::net::transport::{Class, Frame};
 use crate::net::wire;
+use crate::protocol::Context;
 
 /// An answer counts as delayed if it takes this much longer than two round trips.
 const ANSWER_SLACK: Duration = Duration::from_millis(10);
@@ -52,7 +52,7 @@ impl Prober {
     /// Records that this process runs now. Returns the time since its start or its last pause.
     fn tick(&self) -> Duration {
         let now = Instant::now();
-        let mut uptime = self.uptime.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uptime = self.uptime.lock();
         if now - uptime.last_tick > self.timeout {
             uptime.since = now;
         }

@@ -1,18 +1,17 @@
 //! What is left of a cluster in the storage of one surviving node. [`recover`](crate::node::recover) reads it.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use serde::{Deserialize, Serialize};
+use storage::{Batch, Storage, StorageError};
+use support::NodeId;
 
-use super::records::Slots;
-use super::refill::Salvaged;
-use super::settings::majority_of;
-use crate::blobs::storage::{Batch, Storage, StorageError};
 use crate::blobs::{Blobs, PinnedBlob, Tagged};
-use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
+use crate::checkpoint::{Digest, HeldCheckpoint, Record, Slot};
+use crate::protocol::LogEnd;
+use crate::protocol::records::Slots;
+use crate::store::refill::Salvaged;
 
 /// Reads a protocol's log from a node's storage, without changing it. Returns `None` if there is no such log.
 pub type ReadLog =
@@ -29,44 +28,6 @@ pub trait LogState: fmt::Debug + Send + Sync {
     /// # Errors
     /// The storage cannot be read.
     fn alone(&self, storage: &Storage, records: &Slots, node: NodeId) -> Result<Batch, StorageError>;
-}
-
-/// The end of a node's log, and the voters at that point.
-///
-/// A node that was away knows outdated voters. Of several logs, the one with the highest [`position`](Self::position)
-/// has every committed change that any of them has, so it alone says who votes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogEnd {
-    /// The term of the last entry.
-    pub last_term: u64,
-    /// The index of the last entry.
-    pub last_index: u64,
-    /// The newest term that the node has seen. All epochs of a new cluster are later.
-    pub term: u64,
-    /// The voters: one set, two during a joint change, and none if the log is empty.
-    pub configurations: Vec<BTreeSet<NodeId>>,
-}
-
-impl LogEnd {
-    /// Returns the term and the index of the last entry.
-    #[must_use]
-    pub fn position(&self) -> (u64, u64) {
-        (self.last_term, self.last_index)
-    }
-
-    /// Returns whether `node` is a voter.
-    #[must_use]
-    pub fn votes(&self, node: NodeId) -> bool {
-        self.configurations.iter().any(|voters| voters.contains(&node))
-    }
-
-    /// Returns whether the nodes for which `counts` holds are a majority of each configuration.
-    pub fn has_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        let has_majority = |voters: &BTreeSet<NodeId>| {
-            voters.iter().filter(|voter| counts(**voter)).count() >= majority_of(voters.len())
-        };
-        !self.configurations.is_empty() && self.configurations.iter().all(has_majority)
-    }
 }
 
 /// The state of a cluster as found in the storage of one surviving node.

@@ -9,13 +9,13 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use storage::{Backlog, Disk, StorageError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::contract::CheckpointStore;
-use super::protocol::Context;
-use crate::blobs::storage::{Backlog, Disk, StorageError};
+use crate::checkpoint_store::CheckpointStore;
 use crate::event::StoreEvent;
+use crate::protocol::Context;
 
 /// How many times the disk is checked during one timeout period.
 const CHECKS_PER_TIMEOUT: u32 = 8;

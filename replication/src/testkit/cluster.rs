@@ -3,27 +3,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use storage::{CommitMode, SimulatedDisk};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use transport::channel::{ChannelNetwork, LinkSpec};
+use transport::intercept::{Intercepted, Interceptor};
+use transport::liveness::SimulatedLiveness;
+use transport::{Frame, Handler, Refusal, Transport};
 
 use super::conformance::{Cluster, TIMEOUT, until};
 use super::loopback::Loopback;
-use crate::blobs::storage::{CommitMode, SimulatedDisk};
-use crate::net::liveness::SimulatedLiveness;
-use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
-use crate::net::transport::intercept::{Intercepted, Interceptor};
-use crate::net::transport::{Frame, Handler, Refusal, Transport};
+use crate::backend::AnyOptions;
+use crate::config::ElectionTimeout;
+use crate::event::{Observer, StoreEvent};
 use crate::node::{Disk, Network, Planes};
 use crate::{
-    AnyOptions, AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, ElectionTimeout, Epoch,
-    Metadata, Node, NodeConfig, NodeError, NodeId, Observer, Receipt, Settings, StoreConfig, StoreError,
-    StoreEvent,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Metadata, Node, NodeConfig,
+    NodeError, NodeId, Receipt, Settings, StoreConfig, StoreError,
 };
 
 /// How many of the last events a failed test prints.
@@ -115,12 +118,8 @@ struct EventLog {
 
 impl Observer for EventLog {
     fn observe(&self, event: StoreEvent) {
-        lock(&self.events).push(Observed { at: Instant::now(), node: self.node, event });
+        self.events.lock().push(Observed { at: Instant::now(), node: self.node, event });
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// # Setting up
@@ -239,7 +238,7 @@ impl TestCluster {
     }
 
     /// Waits, without a timeout, until the applications of all [spawned](Self::spawn) nodes have returned.
-    pub async fn await_applications(&mut self) {
+    pub(crate) async fn await_applications(&mut self) {
         for process in self.processes.values_mut() {
             while let Some(ended) = process.application.join_next().await {
                 ended.expect("the application does not panic");
@@ -418,17 +417,17 @@ impl TestCluster {
 
     /// Returns the events of all nodes so far, including those of crashed nodes.
     pub fn events(&self) -> Vec<Observed> {
-        lock(&self.events).clone()
+        self.events.lock().clone()
     }
 
     /// Counts the events of all nodes for which `is_wanted` holds.
     pub fn count(&self, is_wanted: impl Fn(&StoreEvent) -> bool) -> usize {
-        lock(&self.events).iter().filter(|seen| is_wanted(&seen.event)).count()
+        self.events.lock().iter().filter(|seen| is_wanted(&seen.event)).count()
     }
 
     /// Like [`count`](Self::count), for one node.
     pub fn count_on(&self, node: NodeId, is_wanted: impl Fn(&StoreEvent) -> bool) -> usize {
-        lock(&self.events).iter().filter(|seen| seen.node == node && is_wanted(&seen.event)).count()
+        self.events.lock().iter().filter(|seen| seen.node == node && is_wanted(&seen.event)).count()
     }
 }
 
@@ -472,7 +471,7 @@ impl TestCluster {
     pub async fn put(&self, epoch: Epoch, round: u64, bytes: Bytes) -> Result<Receipt, StoreError> {
         let id = CheckpointId::of_round(round, epoch);
         let receipt = self.store(epoch.node).put(Checkpoint::new(id, bytes, Metadata::new())).await?;
-        lock(&self.acknowledged).push(id);
+        self.acknowledged.lock().push(id);
         Ok(receipt)
     }
 
@@ -492,12 +491,12 @@ impl TestCluster {
 
     /// Returns the checkpoints that [`put`](Self::put) has written, oldest first.
     pub fn acknowledged(&self) -> Vec<CheckpointId> {
-        lock(&self.acknowledged).clone()
+        self.acknowledged.lock().clone()
     }
 
     /// Returns the round after the last [acknowledged](Self::acknowledged) one, or 1.
     pub fn next_round(&self) -> u64 {
-        lock(&self.acknowledged).last().map_or(1, |id| id.round + 1)
+        self.acknowledged.lock().last().map_or(1, |id| id.round + 1)
     }
 
     /// Reads the newest checkpoint on the [agreed](Self::agreed) leader.

@@ -13,17 +13,16 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 pub use randomness::on_seeded_thread;
+pub use support::limit::with_random_limits;
+use support::{Epoch, NodeId};
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
 
-use crate::Query;
 use crate::checkpoint::{
-    Checkpoint, CheckpointId, Digest, Epoch, HeldCheckpoint, MAX_METADATA_BYTES, Metadata, NodeId, Phase,
-    Slot,
+    Checkpoint, CheckpointId, Digest, HeldCheckpoint, MAX_METADATA_BYTES, Metadata, Phase, Slot,
 };
 use crate::error::{Outcome, StoreError};
-use crate::store::{AnyStore, CheckpointStoreExt, Receipt};
-pub use crate::support::limit::with_random_limits;
+use crate::{AnyStore, CheckpointStoreExt, Query, Receipt};
 
 /// How long the suite waits for a condition. After this time, the test fails and prints the last observed
 /// state.

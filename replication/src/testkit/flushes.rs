@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use storage::{Batch, Storage};
 use tokio::sync::watch;
 use tokio::time::timeout;
+use transport::intercept::Interceptor;
+use transport::{Class, Frame, Transport, TransportError};
 
 use super::cluster::TestCluster;
 use super::conformance::{parameters, simulate_with_libraries};
-use crate::blobs::storage::Batch;
-use crate::net::transport::intercept::Interceptor;
-use crate::net::transport::{Class, Frame, Transport, TransportError};
-use crate::{Epoch, NodeId, Storage, StoreConfig};
+use crate::{Epoch, NodeId, StoreConfig};
 
 const CHECKPOINT_BYTES: usize = 1000;
 

@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use transport::identity::KeySet;
+
 use crate::NodeId;
-use crate::net::transport::identity::KeySet;
 use crate::node::{Network, QuicNetwork};
 
 /// Each node has its own loopback address, and all use the same two ports, as real hosts do.

@@ -5,16 +5,18 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
+use support::{Epoch, NodeId};
 use tokio::sync::watch;
 
 use crate::acknowledged::{Acknowledged, Admission, Query, may_write};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, Epoch, HeldCheckpoint, NodeId, Record};
+use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, HeldCheckpoint, Record};
 use crate::error::StoreError;
-use crate::store::{CheckpointStore, Guarantee, Guarantees, MemberChange, Receipt, Status};
+use crate::{CheckpointStore, Guarantee, Guarantees, MemberChange, Receipt, Status};
 
 #[derive(Debug)]
 struct Shared {
@@ -35,9 +37,11 @@ impl MemoryCluster {
     pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
         let alive: BTreeSet<NodeId> = nodes.into_iter().collect();
         let first = alive.first().map(|node| Epoch { counter: 1, node: *node });
+        let blobs = Blobs::default();
+        blobs.simulate();
         let shared = Shared {
             acknowledged: Acknowledged::new(DEFAULT_RETAINED),
-            blobs: Blobs::default(),
+            blobs,
             alive,
             aggregator: watch::Sender::new(first),
         };
@@ -62,7 +66,7 @@ impl MemoryCluster {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -5,26 +5,22 @@ pub mod cluster;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 #[cfg(feature = "conformance")]
-#[doc(hidden)]
 pub mod faults;
 #[cfg(feature = "conformance")]
-#[doc(hidden)]
 pub mod flushes;
 #[cfg(feature = "conformance")]
 mod loopback;
 pub mod memory;
 #[cfg(feature = "conformance")]
-#[doc(hidden)]
 pub mod replacement;
 #[cfg(feature = "conformance")]
-#[doc(hidden)]
 pub mod solo;
 
 #[cfg(feature = "conformance")]
 pub use self::cluster::TestCluster;
 
 /// Defines the conformance suite, the fault schedules and the tests of flushes, wiped disks and changing members for the
-/// protocol with the [`Options`](crate::Options) `$options`, on five nodes with and without disks. The calling crate
+/// protocol with the [`Options`](crate::backend::Options) `$options`, on five nodes with and without disks. The calling crate
 /// needs `tokio` with its `macros` feature.
 #[cfg(feature = "conformance")]
 #[macro_export]

@@ -8,7 +8,8 @@ use tokio::time::sleep;
 
 use super::cluster::TestCluster;
 use super::conformance::{TIMEOUT, checkpoint, until};
-use crate::{Checkpoint, CheckpointStoreExt as _, ConfigError, NodeError, NodeId, StoreConfig, StoreError};
+use crate::config::ConfigError;
+use crate::{Checkpoint, CheckpointStoreExt as _, NodeError, NodeId, StoreConfig, StoreError};
 
 /// Defines the tests of wiped disks and replaced members for the [`StoreConfig`] `$config`.
 #[macro_export]

@@ -6,26 +6,29 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
+use storage::{Batch, DiskFault, SimulatedDisk, Storage};
+use support::{Epoch, NodeId};
 use tokio::time::{sleep, timeout};
+use transport::channel::{ChannelNetwork, LinkSpec};
+use transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 
 use super::conformance::parameters;
 use super::flushes::BALLAST_BYTES;
+use crate::CheckpointStore as _;
+use crate::backend::{AnyOptions, Settings, StoreConfig};
 use crate::blobs::PinnedBlob;
-use crate::blobs::storage::{Batch, DiskFault, SimulatedDisk, Storage};
 use crate::blobs::transfer::protocol::{OrderHead, Outcome, Subject, Take};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Metadata};
 use crate::event::Silent;
-use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
-use crate::net::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::net::wire;
-use crate::store::backend::{AnyOptions, Settings, StoreConfig};
-use crate::store::config::Site;
-use crate::store::{CheckpointStore as _, Protocol, Store};
+use crate::protocol::{Protocol, Site};
+use crate::store::Store;
 
 /// The node that runs the store.
 pub const LOCAL: NodeId = NodeId(1);
@@ -72,15 +75,18 @@ pub async fn assert_waits_for_disk<T>(disk: &SimulatedDisk, work: impl Future<Ou
 
 /// A peer that records the store's requests, and answers them by their tag.
 #[derive(Default)]
+struct Scripted(Mutex<Script>);
+
+#[derive(Default)]
 struct Script {
     answers: BTreeMap<u8, Frame>,
     received_tags: Vec<u8>,
 }
 
 #[async_trait]
-impl Handler for Mutex<Script> {
+impl Handler for Scripted {
     async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let mut script = self.lock().expect("no panic under the lock");
+        let mut script = self.0.lock();
         script.received_tags.push(request.tag);
         script.answers.get(&request.tag).cloned().ok_or_else(|| Refusal("the test has no answer".into()))
     }
@@ -88,7 +94,7 @@ impl Handler for Mutex<Script> {
 
 struct Peer {
     transport: Arc<dyn Transport>,
-    script: Arc<Mutex<Script>>,
+    script: Arc<Scripted>,
 }
 
 /// The store of the node [`LOCAL`], on a simulated disk. The methods panic where a test should fail.
@@ -128,7 +134,7 @@ impl Solo {
         let storage = disk.open().expect("the disk works");
         let site =
             Site { storage: Some(storage.clone()), ..Site::new(network.join(LOCAL), Arc::new(Silent)) };
-        let store = Store::open(config, site).await.expect("the store opens");
+        let store = config.open(site).await.expect("the store opens");
         // The store's tasks begin with a flush, which must not be mistaken for the one under test.
         sleep(Duration::from_millis(10)).await;
         Self { store, disk, storage, peers }
@@ -147,7 +153,7 @@ impl Solo {
     }
 
     fn script(&self, node: u64) -> MutexGuard<'_, Script> {
-        self.peers[&NodeId(node)].script.lock().expect("no panic under the lock")
+        self.peers[&NodeId(node)].script.0.lock()
     }
 
     /// Makes the peer `node` give `answer` to all requests with `tag`, instead of refusing them.

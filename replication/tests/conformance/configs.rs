@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local, Raft, RaftSubset};
-use replication::{ElectionTimeout, Payload, Settings, StoreConfig};
+use replication::config::{ElectionTimeout, Payload};
+use replication::{Settings, StoreConfig};
 
 use super::five;
 
@@ -19,7 +20,7 @@ pub(crate) fn raft_subset(payload: Payload) -> StoreConfig {
     StoreConfig { settings: config.settings.with_voter_grace(Duration::from_secs(5)), ..config }
 }
 
-fn raft_among(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreConfig {
+fn raft_among(options: impl Into<replication::backend::AnyOptions>, payload: Payload) -> StoreConfig {
     let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })

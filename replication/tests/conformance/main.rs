@@ -7,10 +7,11 @@ mod configs;
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
+use replication::config::Payload;
 use replication::testkit::cluster::for_conformance;
 use replication::testkit::conformance::Cluster;
 use replication::testkit::memory::MemoryCluster;
-use replication::{AnyStore, NodeId, Payload, StoreConfig};
+use replication::{AnyStore, NodeId, StoreConfig};
 
 use self::configs::{chitchat, gossip, ledger, local, raft, raft_subset};
 

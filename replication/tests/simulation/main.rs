@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
+use replication::config::{ElectionTimeout, Payload};
 use replication::testkit::cluster::five_nodes;
 use replication::testkit::faults::{
     Kinds, Subject, gated, in_memory, on_disk, schedules, shows_loss, shows_violation, with_liveness,
 };
-use replication::{
-    ElectionTimeout, NodeId, Payload, Settings, StoreConfig, fault_schedules, flush_tests, replacement_tests,
-};
+use replication::{NodeId, Settings, StoreConfig, fault_schedules, flush_tests, replacement_tests};
 
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
 const HEARTBEAT_MS: u64 = 100;
@@ -32,7 +31,7 @@ fn chitchat(replicas: u32, seed: u64) -> StoreConfig {
     five_nodes(Chitchat { write_quorum: replicas }, seed)
 }
 
-fn raft(options: impl Into<replication::AnyOptions>, payload: Payload, seed: u64) -> StoreConfig {
+fn raft(options: impl Into<replication::backend::AnyOptions>, payload: Payload, seed: u64) -> StoreConfig {
     let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ELECTION_TIMEOUT)

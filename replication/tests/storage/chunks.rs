@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use replication::blobs::{PinnedBlob, UploadError};
+use replication::config::Payload;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, until};
 use replication::{
-    Checkpoint, CheckpointStoreExt as _, Metadata, NodeId, Payload, PinnedBlob, Query, Slot, StorageError,
-    StoreConfig, StoreError, UploadError,
+    Checkpoint, CheckpointStoreExt as _, Metadata, NodeId, Query, Slot, StoreConfig, StoreError,
 };
+use storage::StorageError;
 use tokio::time::sleep;
 
 use super::nodes::{

@@ -4,9 +4,10 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use replication::blobs::storage::{Batch, SimulatedDisk};
+use replication::NodeError;
+use replication::config::{ConfigError, Payload};
 use replication::testkit::conformance::parameters;
-use replication::{ConfigError, NodeError, Payload, Storage, StorageError};
+use storage::{Batch, SimulatedDisk, Storage, StorageError};
 
 use super::restart::{ALONE, bytes, raft_on_disks};
 

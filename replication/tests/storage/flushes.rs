@@ -2,11 +2,14 @@
 
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Raft};
-use replication::blobs::storage::{DiskFault, SimulatedDisk};
+use replication::backend::AnyOptions;
+use replication::config::Payload;
+use replication::store::Survivor;
 use replication::testkit::cluster::{TestCluster, five_nodes};
 use replication::testkit::conformance::{parameters, simulate, simulate_with_libraries};
 use replication::testkit::solo::{MOMENT, assert_waits_for_disk};
-use replication::{AnyOptions, CheckpointStoreExt as _, Epoch, Payload, StoreError, Survivor};
+use replication::{CheckpointStoreExt as _, Epoch, StoreError};
+use storage::{DiskFault, SimulatedDisk};
 use tokio::time::{sleep, timeout};
 
 const GOSSIP: Gossip = Gossip { write_quorum: 3, suspicion: Thousandths(6000) };

@@ -5,8 +5,7 @@
 
 use std::process::Command;
 
-use replication::blobs::storage::{Batch, SimulatedDisk};
-use replication::{Storage, StorageError};
+use storage::{Batch, SimulatedDisk, Storage, StorageError};
 use tempfile::TempDir;
 
 const ROWS: &str = "rows";

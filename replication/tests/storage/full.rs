@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use replication::blobs::storage::{Batch, SimulatedDisk};
+use replication::config::Payload;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
-use replication::{
-    Checkpoint, CheckpointStoreExt, Metadata, NodeId, Payload, Storage, StorageError, StoreConfig, StoreError,
-};
+use replication::{Checkpoint, CheckpointStoreExt, Metadata, NodeId, StoreConfig, StoreError};
+use storage::{Batch, SimulatedDisk, Storage, StorageError};
 
 use super::nodes::{after_blackout, assert_resumes, gossip, ledger, local, on_disks, raft, write_next};
 use super::restart::{bytes, id};

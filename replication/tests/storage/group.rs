@@ -4,8 +4,7 @@
 use std::sync::mpsc;
 
 use futures_util::FutureExt;
-use replication::blobs::storage::{Batch, SimulatedDisk};
-use replication::{Storage, StorageError};
+use storage::{Batch, SimulatedDisk, Storage, StorageError};
 
 const ROWS: &str = "rows";
 

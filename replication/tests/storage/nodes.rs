@@ -6,10 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local, Raft};
+use replication::config::{ElectionTimeout, Payload};
 use replication::testkit::TestCluster;
-use replication::{
-    CheckpointStoreExt as _, ElectionTimeout, NodeId, Payload, Receipt, Settings, StoreConfig, StoreError,
-};
+use replication::{CheckpointStoreExt as _, NodeId, Receipt, Settings, StoreConfig, StoreError};
 use tokio::time::timeout;
 
 /// Timeout of the tests' operations. It is longer than any successful operation takes.
@@ -93,7 +92,7 @@ pub(crate) async fn write_next(cluster: &TestCluster, value: Value) -> Option<Re
 }
 
 /// Cuts the power of all nodes. Returns a cluster, not yet started, with what is left on their disks; see
-/// [`SimulatedDisk::after_power_loss`](replication::blobs::storage::SimulatedDisk::after_power_loss) for `seed`.
+/// [`SimulatedDisk::after_power_loss`](storage::SimulatedDisk::after_power_loss) for `seed`.
 pub(crate) async fn after_blackout(cluster: &mut TestCluster, seed: u64) -> TestCluster {
     cluster.crash_all().await;
     let mut next = TestCluster::new(cluster.config.clone());

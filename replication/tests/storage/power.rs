@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use replication::blobs::storage::{Batch, CommitMode, SimulatedDisk};
+use replication::config::Payload;
+use replication::node::Bootstrap;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
-use replication::{Bootstrap, NodeId, Payload, Storage, StorageError, StoreConfig};
+use replication::{NodeId, StoreConfig};
+use storage::{Batch, CommitMode, SimulatedDisk, Storage, StorageError};
 
 use super::nodes::{
     Value, after_blackout, assert_resumes, chitchat, gossip, ledger, local, on_disks, write_next,

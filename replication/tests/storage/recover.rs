@@ -1,6 +1,8 @@
 //! Tests reading the storage of a single surviving node, for the backends other than Raft.
 
-use replication::{Storage, StoreConfig, Survivor};
+use replication::StoreConfig;
+use replication::store::Survivor;
+use storage::Storage;
 
 use super::nodes::{gossip, ledger, local, on_disks, write_next};
 use super::restart::bytes;
@@ -30,6 +32,6 @@ async fn one_replica_has_the_acknowledged_checkpoints() {
 
 #[tokio::test]
 async fn an_empty_storage_has_nothing_to_recover() {
-    let storage = Storage::inline_on(replication::blobs::storage::SimulatedDisk::default()).unwrap();
+    let storage = Storage::inline_on(storage::SimulatedDisk::default()).unwrap();
     assert!(Survivor::read(&storage).await.unwrap().is_none());
 }

@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use protocols::Raft;
-use replication::blobs::storage::SimulatedDisk;
-use replication::net::transport::{Class, Frame, Transport, TransportError};
-use replication::node::admission::ClusterId;
+use replication::config::{ConfigError, ElectionTimeout, Payload};
+use replication::node::ClusterId;
 use replication::node::recover::recover_storage;
+use replication::store::Survivor;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout, Epoch, NodeError,
-    NodeId, Payload, Phase, Settings, Slot, Storage, StorageError, StoreConfig, Survivor,
+    Checkpoint, CheckpointId, CheckpointStoreExt, Digest, Epoch, NodeError, NodeId, Phase, Settings, Slot,
+    StoreConfig,
 };
+use storage::{SimulatedDisk, Storage, StorageError};
+use transport::{Class, Frame, Transport, TransportError};
 
 const RETAINED: usize = 4;
 const CHECKPOINT_BYTES: usize = 30_000;
@@ -145,7 +147,8 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
             );
             cluster.stop(ALONE).await;
             largest = largest.max(disk.database_file().len() + disk.chunk_file().len());
-            let kept = replication::Blobs::open(disk.image().open().unwrap()).unwrap().total_bytes() as usize;
+            let kept =
+                replication::blobs::Blobs::open(disk.image().open().unwrap()).unwrap().total_bytes() as usize;
 
             assert!(kept <= logged + (RETAINED + 1) * CHECKPOINT_BYTES, "{payload}: {kept} bytes of blobs");
             disk.cut_power();
@@ -222,7 +225,7 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
         let push = Frame::new(order.tag, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
         cut_power(&mut cluster, voter, seed).await;
-        let blobs = replication::Blobs::open(cluster.disks[&voter].open().unwrap()).unwrap();
+        let blobs = replication::blobs::Blobs::open(cluster.disks[&voter].open().unwrap()).unwrap();
         let found = blobs.get(Digest::of(&bytes(1))).unwrap().load().await.unwrap();
         assert_eq!(*found.bytes(), bytes(1));
     }

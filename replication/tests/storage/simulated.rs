@@ -1,7 +1,7 @@
 //! Tests of `SimulatedDisk`.
 
 use futures_util::FutureExt;
-use replication::blobs::storage::{Batch, DiskFault, SimulatedDisk, Storage};
+use storage::{Batch, DiskFault, SimulatedDisk, Storage};
 
 const ROWS: &str = "rows";
 

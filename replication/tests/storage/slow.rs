@@ -4,12 +4,12 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use replication::blobs::storage::CommitMode;
+use replication::config::Payload;
+use replication::event::StoreEvent;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::until;
-use replication::{
-    Checkpoint, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Payload, StoreConfig, StoreEvent,
-};
+use replication::{Checkpoint, CheckpointStoreExt as _, Epoch, Metadata, NodeId, StoreConfig};
+use storage::CommitMode;
 
 use super::nodes::{chitchat, gossip, ledger, on_disks, raft};
 use super::restart::{bytes, id};

@@ -5,14 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Local, Raft};
-use replication::blobs::storage::DiskFault;
+use replication::backend::AnyOptions;
+use replication::blobs::Blobs;
 use replication::node::recover::recover_storage;
 use replication::prelude::*;
 use replication::testkit::conformance::{parameters, until};
 use replication::testkit::solo::{
     LOCAL, MOMENT, Solo, assert_waits_for_disk, epoch, frame, is_stored, order,
 };
-use replication::{AnyOptions, Blob, Blobs, CheckpointId, CheckpointStore as _, CheckpointStoreExt as _};
+use replication::{Blob, CheckpointId, CheckpointStore as _, CheckpointStoreExt as _};
+use storage::DiskFault;
 use tokio::time::sleep;
 
 /// The size of the chunks of a blob that is built in memory.

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
-use replication::net::transport::channel::LinkSpec;
+use replication::backend::AnyOptions;
+use replication::event::StoreEvent;
+use replication::node::Bootstrap;
 use replication::testkit::TestCluster;
 use replication::testkit::cluster::five_nodes;
 use replication::testkit::conformance::{TIMEOUT, parameters, simulate_with_libraries, until};
-use replication::{AnyOptions, Bootstrap, NodeId, StoreConfig, StoreEvent};
+use replication::{NodeId, StoreConfig};
 use tokio::time::{Instant, sleep};
+use transport::channel::LinkSpec;
 
 /// Messages take 2 to 4 ms, so that a crash can come between the copies of one broadcast.
 const DELAY: Duration = Duration::from_millis(2);

@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Raft, RaftSubset};
-use replication::net::transport::channel::LinkSpec;
-use replication::net::transport::{Class, Frame, FrameCount, Handler, Refusal};
+use replication::blobs::Courier;
+use replication::checkpoint::DEFAULT_RETAINED;
+use replication::config::{Delivery, ElectionTimeout, Exchange};
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, simulate, simulate_with_libraries, until};
-use replication::{
-    Blob, CheckpointStoreExt, Courier, DEFAULT_RETAINED, Delivery, Digest, ElectionTimeout, Epoch, Exchange,
-    Node, NodeId, Settings, Slot, StoreConfig,
-};
+use replication::{Blob, CheckpointStoreExt, Digest, Epoch, Node, NodeId, Settings, Slot, StoreConfig};
 use tokio::time::Instant;
+use transport::channel::LinkSpec;
+use transport::{Class, Frame, FrameCount, Handler, Refusal};
 
 const NODES: u64 = 10;
 const SIZE: usize = 8_000_000;

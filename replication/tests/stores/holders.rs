@@ -4,17 +4,22 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Raft, RaftSubset};
-use replication::blobs::storage::{DiskFault, SimulatedDisk};
-use replication::net::transport::Lane;
-use replication::net::transport::channel::LinkSpec;
+use replication::backend::AnyOptions;
+use replication::checkpoint::Holders;
+use replication::config::Delivery;
+use replication::event::StoreEvent;
+use replication::store::Survivor;
 use replication::testkit::TestCluster;
 use replication::testkit::cluster::five_nodes;
 use replication::testkit::conformance::{parameters, simulate, until};
 use replication::{
-    AnyOptions, Checkpoint, CheckpointId, CheckpointStoreExt as _, Delivery, Epoch, Holders, Metadata,
-    NodeId, Receipt, StoreConfig, StoreError, StoreEvent, Survivor,
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Receipt, StoreConfig,
+    StoreError,
 };
+use storage::{DiskFault, SimulatedDisk};
 use tokio::time::Instant;
+use transport::Lane;
+use transport::channel::LinkSpec;
 
 const BYTES: usize = 400_000;
 

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local};
+use replication::checkpoint::DEFAULT_RETAINED;
+use replication::config::{ConfigError, ElectionTimeout};
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::{parameters, until};
 use replication::{
-    CheckpointId, CheckpointStoreExt as _, ConfigError, DEFAULT_RETAINED, ElectionTimeout, Guarantee,
-    NodeError, NodeId, Outcome, Settings, StoreConfig, StoreError,
+    CheckpointId, CheckpointStoreExt as _, Guarantee, NodeError, NodeId, Outcome, Settings, StoreConfig,
+    StoreError,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -2,22 +2,24 @@
 
 use protocols::gossip::Thousandths;
 use protocols::{Gossip, Ledger, Local, Memory, Raft, RaftSubset};
-use replication::store::settings::{CommonOptions, Membership, Replicas};
-use replication::{AnyOptions, DEFAULT_RETAINED, Exchange, NodeId, Payload, Settings};
+use replication::backend::AnyOptions;
+use replication::checkpoint::DEFAULT_RETAINED;
+use replication::config::{CommonOptions, ElectionTimeout, Exchange, Payload};
+use replication::protocol::{Membership, Replicas};
+use replication::{NodeId, Settings};
 
-fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
+fn plan(options: impl Into<replication::backend::AnyOptions>) -> Settings {
     Settings {
         options: options.into(),
         common: CommonOptions {
             adaptive: false,
             payload: Payload::Inline,
-            delivery: replication::Delivery::Relay,
+            delivery: replication::config::Delivery::Relay,
             fan_out: None,
             replicas: None,
             exchange: Exchange::Star,
             compression: Default::default(),
-            election_timeout_lo_ns: 1_000_000_000,
-            election_timeout_hi_ns: 2_000_000_000,
+            election_timeout: ElectionTimeout { from_ms: 1000, to_ms: 2000 },
             heartbeat_ns: 100_000_000,
             fast_failover: false,
             autopilot: None,

@@ -10,10 +10,10 @@ use http_body_util::BodyExt as _;
 use node::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
 use node::control::{FromNode, Message, ToNode};
 use replication::NodeId;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::memory::MemoryCluster;
 use serde_json::Value;
 use tower::ServiceExt as _;
+use transport::channel::{ChannelNetwork, LinkSpec};
 use workloads::keyvalue::Server;
 use workloads::leaderboard::{VoteService, router};
 

@@ -3,14 +3,13 @@
 use bytes::Bytes;
 use protocols::{chitchat, gossip, ledger, local, raft};
 use replication::fuzz::{again, greeting, stable};
-use replication::net::transport::Frame;
-use replication::net::transport::Refusal;
-use replication::net::transport::frame::{
-    Decoder, HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
-};
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use transport::frame::{
+    Decoder, HEADER_BYTES, MAX_UNPROVEN_BYTES, encode, encoded_len, refusal, refusal_text,
+};
+use transport::{Frame, Refusal};
 use workloads::federated::{fuzz as learning_plane, model};
 use workloads::keyvalue::journal::{Batch, Snapshot};
 use workloads::keyvalue::machine::Machine;

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use replication::blobs::storage::{Batch, SimulatedDisk};
 use replication::node::recover::recover_storage;
-use replication::{Digest, NodeId, Storage, Survivor};
+use replication::store::Survivor;
+use replication::{Digest, NodeId};
+use storage::{Batch, SimulatedDisk, Storage};
 use workloads::federated::{self, SHARD_FILE, Source, Split};
 
 use super::{block_on, scratch, selected};
@@ -56,7 +57,7 @@ async fn survives(rows: Batch) -> bool {
 
     match recover_storage(&storage, NodeId(2)).await {
         // Recovery also reads the node's admission, which `Survivor::read` does not.
-        Err(replication::StorageError::Damaged { .. }) => return false,
+        Err(storage::StorageError::Damaged { .. }) => return false,
         recovered => recovered.expect("a readable survivor can be recovered"),
     }
     let read = Survivor::read(&storage).await.expect("the recovered storage is readable");

@@ -4,9 +4,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use harness::kv::Action;
-use replication::store::settings::Conditions;
-use replication::support::options::OptionValues;
-use replication::{Backend, Settings};
+use replication::Settings;
+use replication::backend::Backend;
+use replication::config::Conditions;
 use report::Document;
 use schema::experiment::Definition;
 use schema::fault::replay::Replay;
@@ -14,6 +14,7 @@ use schema::fault::{Change, Fault};
 use schema::link::{self, Link};
 use schema::shell;
 use schema::units::{Bare, exact_ms, nanoseconds, parse_bytes, parse_duration};
+use support::options::OptionValues;
 
 use super::selected;
 

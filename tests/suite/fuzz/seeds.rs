@@ -13,14 +13,17 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::gossip::Thousandths;
 use protocols::{Chitchat, Gossip, Ledger, Local, Raft, RaftSubset};
-use replication::net::transport::channel::LinkSpec;
-use replication::net::transport::intercept::{Intercepted, Interceptor};
-use replication::net::transport::{Class, Frame, Transport, TransportError, frame, head};
+use replication::checkpoint::DEFAULT_RETAINED;
+use replication::config::{ElectionTimeout, Exchange, Payload};
 use replication::testkit::TestCluster;
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch, Exchange,
-    Metadata, NodeId, Payload, Phase, Settings, Slot, Storage, StoreConfig,
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Phase, Settings, Slot,
+    StoreConfig,
 };
+use storage::Storage;
+use transport::channel::LinkSpec;
+use transport::intercept::{Intercepted, Interceptor};
+use transport::{Class, Frame, Transport, TransportError, frame, head};
 use workloads::federated::{
     self, Config, EngineKind, Participant, Partition, Policy, Profile, SizedLearner, Training,
 };
@@ -93,7 +96,7 @@ fn nodes() -> BTreeSet<NodeId> {
 
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 300, to_ms: 600 };
 
-fn raft(options: impl Into<replication::AnyOptions>, payload: Payload) -> StoreConfig {
+fn raft(options: impl Into<replication::backend::AnyOptions>, payload: Payload) -> StoreConfig {
     let settings = Settings::new(options)
         .with_payload(payload)
         .with_election_timeout(ELECTION_TIMEOUT)
@@ -247,7 +250,7 @@ fn of_the_replication_plane_and_storage() {
     write("replication_plane", "greeting", &[&[0], &greeting[..]].concat());
     // Build two admission messages by hand: the request of a node that is waiting to be admitted to the
     // cluster, and the response of a node with an empty store.
-    let waiting = Some(replication::AdmissionState::Empty { unreachable: vec![NodeId(3)] });
+    let waiting = Some(replication::event::AdmissionState::Empty { unreachable: vec![NodeId(3)] });
     let survey = Frame::new(24, head::encode(&(None::<()>, waiting)));
     write("replication_plane", "admission-24-request", &message(&survey, false, true));
     let report = Frame::new(24, head::encode(&(None::<()>, "raft", 0_u32, 7_u64, Some((1_u32, 9_u64)))));

@@ -3,7 +3,7 @@
 #![allow(dead_code, reason = "each benchmark uses only some of this module")]
 
 use replication::Checkpoint;
-use replication::net::transport::Frame;
+use transport::Frame;
 use workloads::federated::Average;
 use workloads::federated::model::PARAMETERS;
 use workloads::keyvalue::journal::Batch;

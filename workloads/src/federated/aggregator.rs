@@ -12,11 +12,10 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, join_all, ok, try_join};
-use replication::net::transport::Class;
-use replication::{
-    CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Phase, Slot, StoreError, Timers,
-};
+use replication::net::Timers;
+use replication::{CheckpointId, CheckpointStoreExt as _, Epoch, Metadata, NodeId, Phase, Slot, StoreError};
 use tokio::time::Instant;
+use transport::Class;
 
 use super::checkpoint::{self, Resumption, Writer};
 use super::dispatch::{Evaluated, Fitted};
@@ -27,7 +26,6 @@ use super::probe::{self, REACH_TIMEOUT};
 use super::protocol;
 use super::registrations::{Failover, Registrations};
 use super::resume::{self, Step};
-use crate::lock;
 
 /// How long to wait for the successor to acknowledge the announcement of a leadership transfer.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -371,7 +369,7 @@ impl Leadership<'_> {
                 writer.put_global(profile, id, &self.global, metadata.clone(), self.holders(next_trained));
             match put.await {
                 Ok(held) => {
-                    *lock(&self.written) = Some(held);
+                    *self.written.lock() = Some(held);
                     return Ok(());
                 }
                 // Both errors can be temporary: the store may recover, or disk space may be freed.

@@ -3,12 +3,13 @@
 //! lists them.
 
 use bytes::Bytes;
-use replication::net::transport::head;
+use replication::checkpoint::{EPOCH_BOUND_KEY, HeldCheckpoint, Holders};
 use replication::{
-    Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, EPOCH_BOUND_KEY,
-    HeldCheckpoint, Holders, Metadata, Query, Slot, StoreError,
+    Blob, Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt as _, Digest, Metadata, Query, Slot,
+    StoreError,
 };
 use serde::{Deserialize, Serialize};
+use transport::head;
 
 use super::config::Profile;
 use super::event::{Event, Events};

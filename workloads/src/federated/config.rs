@@ -6,10 +6,10 @@ use std::str::FromStr;
 
 use rand::RngExt;
 use rand::seq::SliceRandom as _;
-use replication::support::duration::{Bare, NS_PER_MS, parse_ns};
-use replication::support::options::{parse_word, word};
 use replication::{CheckpointStore, NodeId};
 use serde::{Deserialize, Serialize};
+use support::duration::{Bare, NS_PER_MS, parse_ns};
+use support::options::{parse_word, word};
 
 use super::fit_time::FitTime;
 use super::{model, seed};

@@ -8,11 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
-use replication::Transfer;
-use replication::net::transport::{Class, Refusal, TransportError};
-use replication::{Blob, NodeId, Timers};
+use replication::blobs::Transfer;
+use replication::net::Timers;
+use replication::{Blob, NodeId};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+use transport::{Class, Refusal, TransportError};
 
 use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, Stopped};

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use replication::{CheckpointId, Digest, Epoch, Guarantee, HeldCheckpoint, NodeId};
+use replication::checkpoint::HeldCheckpoint;
+use replication::{CheckpointId, Digest, Epoch, Guarantee, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// Receives the events of a node, in order, from any thread. Must not block.

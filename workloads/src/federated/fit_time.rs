@@ -3,13 +3,13 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::{Rng, RngExt as _};
 use replication::NodeId;
-use replication::support::duration::{Bare, MAX_DURATION, parse_duration};
 use serde::{Deserialize, Serialize};
+use support::duration::{Bare, MAX_DURATION, parse_duration};
 
 use super::seed::{generator, standard_normal};
 
@@ -172,7 +172,7 @@ impl Sampler {
     }
 
     pub(super) fn next(&self, seed: u64, node: NodeId, round: u64) -> Duration {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let repeats = last.filter(|last| last.round == round).map_or(0, |last| last.repeats + 1);
         *last = Some(Attempt { round, repeats });
         Duration::from_millis(self.time.sample_ms(seed, node, round, repeats))

@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use replication::fuzz::{again, stable};
-use replication::net::transport::{Frame, Refusal};
 use replication::{Digest, Epoch, NodeId};
+use transport::{Frame, Refusal};
 
 use super::checkpoint;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};

@@ -4,8 +4,8 @@
 //! training engine uses random parameters, which can be arbitrarily large. To save memory, such parameters
 //! are dropped and regenerated from the seed when needed.
 
-use replication::checkpoint::pool::Pool;
 use replication::{Blob, Digest};
+use support::pool::Pool;
 
 use super::config::{Config, EngineKind};
 use super::sized::SizedLearner;

@@ -1,23 +1,23 @@
 //! The state of the aggregator during one epoch, and the set of workers that are available to it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use replication::net::transport::Transport;
-use replication::{
-    AnyStore, Blob, CheckpointId, Courier, Digest, Epoch, HeldCheckpoint, Holders, NodeId, StoreError,
-};
+use parking_lot::{Mutex, MutexGuard};
+use replication::blobs::Courier;
+use replication::checkpoint::{HeldCheckpoint, Holders};
+use replication::{AnyStore, Blob, CheckpointId, Digest, Epoch, NodeId, StoreError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
+use transport::Transport;
 
 use super::config::Config;
 use super::event::{Event, Events};
 use super::initial::Initial;
 use super::registrations::Registrations;
 use super::worker::Worker;
-use crate::lock;
 
 /// Maximum concurrent downloads of updates. More would overflow the aggregator's receive buffer.
 const UPLOADS_AT_ONCE: usize = 2;
@@ -135,7 +135,7 @@ impl<'a> Leadership<'a> {
     }
 
     pub(super) fn written(&self) -> Option<HeldCheckpoint> {
-        *lock(&self.written)
+        *self.written.lock()
     }
 
     /// Waits until the store has acknowledged the parameters that the workers train from.
@@ -145,7 +145,7 @@ impl<'a> Leadership<'a> {
     }
 
     pub(super) fn delivered(&self) -> MutexGuard<'_, BTreeMap<NodeId, Digest>> {
-        lock(&self.delivered)
+        self.delivered.lock()
     }
 
     /// Returns where the store should keep the model from which `round` trains.

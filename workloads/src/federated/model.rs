@@ -13,7 +13,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use rand::RngExt;
-use replication::support::work;
+use support::work;
 
 use super::seed::generator;
 

@@ -2,9 +2,11 @@
 //! worker.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use replication::{Blob, Blobs, Courier, Epoch, NodeId};
+use parking_lot::Mutex;
+use replication::blobs::{Blobs, Courier};
+use replication::{Blob, Epoch, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -15,7 +17,6 @@ use super::leadership::{Aggregator, Stopped};
 use super::participant::Participant;
 use super::registrations::{Failover, Predecessors, Registrations};
 use super::worker::{Inbox, Worker};
-use crate::lock;
 
 /// This node can no longer act as the aggregator. Another node may still be able to.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -82,7 +83,7 @@ async fn follow_epochs(aggregator: &Aggregator, predecessors: &Mutex<Predecessor
         let leading = async {
             match current {
                 Some(epoch) if epoch.node == node => {
-                    let failover = lock(predecessors).fail_over(Instant::now());
+                    let failover = predecessors.lock().fail_over(Instant::now());
                     lead(aggregator, epoch, &failover).await
                 }
                 Some(epoch) => {
@@ -103,7 +104,7 @@ async fn follow_epochs(aggregator: &Aggregator, predecessors: &Mutex<Predecessor
         }
 
         if let Some(epoch) = current {
-            lock(predecessors).replaced(epoch.node, Instant::now());
+            predecessors.lock().replaced(epoch.node, Instant::now());
             if epoch.node == node {
                 events(Event::Deposed { epoch });
             }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use replication::net::transport::Transport;
-use replication::{AnyStore, Exchange};
+use replication::AnyStore;
+use replication::config::Exchange;
+use transport::Transport;
 
 use super::config::Config;
 use super::event::Events;

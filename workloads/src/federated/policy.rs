@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::store::suitability::ranked;
+use replication::config::ranked;
 use serde::{Deserialize, Serialize};
 
 use super::config::Policy;

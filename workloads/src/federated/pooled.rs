@@ -9,14 +9,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use replication::NodeId;
-use replication::checkpoint::pool::Pool;
+use support::pool::Pool;
 
 use super::average::Accumulator;
-use crate::lock;
 
 /// Number of different models. Chunks have 64 KiB, so a window that started this many parameters later would
 /// have the chunks of the first. After that many models, the windows are used again, oldest first.
@@ -78,7 +78,7 @@ impl PooledModels {
     }
 
     fn model(&self, origin: Origin) -> Bytes {
-        let offset = lock(&self.offsets).of(origin);
+        let offset = self.offsets.lock().of(origin);
         self.pool.bytes().slice(offset..offset + self.model_bytes)
     }
 

@@ -5,16 +5,17 @@
 //! is, and the latency policy would transfer leadership for no reason.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::net::transport::{Class, Transport};
-use replication::{NodeId, Timers};
+use parking_lot::{Mutex, MutexGuard};
+use replication::NodeId;
+use replication::net::Timers;
 use tokio::time::{Instant, MissedTickBehavior};
+use transport::{Class, Transport};
 
 use super::protocol;
-use crate::lock;
 
 /// Interval of probes to each peer.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -100,6 +101,6 @@ impl Probes {
     }
 
     fn samples(&self) -> MutexGuard<'_, BTreeMap<NodeId, VecDeque<Duration>>> {
-        lock(&self.samples)
+        self.samples.lock()
     }
 }

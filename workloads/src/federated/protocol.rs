@@ -9,10 +9,10 @@
 
 use std::ops::Range;
 
-use replication::net::transport::{Frame, Refusal, head};
 use replication::{Digest, Epoch, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use transport::{Frame, Refusal, head};
 
 use super::policy::Fitness;
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use rand::RngExt as _;
-use replication::{MAX_CHUNK_BYTES, NodeId};
+use replication::NodeId;
+use replication::checkpoint::MAX_CHUNK_BYTES;
 
 use super::average::{Accumulator, Average};
 use super::config::Config;

@@ -17,21 +17,23 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use replication::checkpoint::pool::Assembly;
-use replication::net::transport::{Class, Transport, TransportError};
-use replication::{Courier, NodeId, Timers};
+use parking_lot::Mutex;
+use replication::NodeId;
+use replication::blobs::Courier;
+use replication::net::Timers;
+use support::pool::Assembly;
+use transport::{Class, Transport, TransportError};
 
 use super::leadership::{Leadership, RETRY_PAUSE};
 use super::model;
 use super::protocol::{self, Cause, Contribution, FitResult, Missing, SliceOrder};
 use super::worker::Worker;
-use crate::lock;
 
 /// Target number of slices per worker. More slices adapt better to link speeds but need more messages.
 const SLICES_PER_WORKER: usize = 32;
@@ -217,9 +219,9 @@ impl Leadership<'_> {
             let lanes = asked.iter().flat_map(|worker| std::iter::repeat_n(*worker, SLICES_AT_ONCE));
             join_all(lanes.map(|worker| self.assign_slices(worker, &updates, &progress))).await;
 
-            let missed = std::mem::take(&mut lock(&progress).missed);
-            if lock(&progress).done == slices.len() {
-                return Some(std::mem::take(&mut lock(&progress).averaged).finish());
+            let missed = std::mem::take(&mut progress.lock().missed);
+            if progress.lock().done == slices.len() {
+                return Some(std::mem::take(&mut progress.lock().averaged).finish());
             }
             let out = if averagers.is_empty() {
                 missed.into_values().flatten().collect()
@@ -229,7 +231,7 @@ impl Leadership<'_> {
 
             if !out.is_empty() {
                 results.retain(|worker, _| !out.contains_key(worker));
-                *lock(&progress) = start();
+                *progress.lock() = start();
             }
             out.into_values().for_each(&mut on_excluded);
         }
@@ -238,12 +240,12 @@ impl Leadership<'_> {
 
     /// Lets `worker` average one waiting slice after another, until none is left or it fails.
     async fn assign_slices(&self, worker: NodeId, updates: &[Contribution], progress: &Mutex<Progress>) {
-        while !lock(progress).missed.contains_key(&worker) {
-            let Some(slice) = lock(progress).waiting.pop_front() else { return };
+        while !progress.lock().missed.contains_key(&worker) {
+            let Some(slice) = progress.lock().waiting.pop_front() else { return };
             let order = SliceOrder { epoch: self.epoch, slice, updates: updates.to_vec() };
             let averaged = self.ask_for_slice(worker, &order).await;
 
-            let mut progress = lock(progress);
+            let mut progress = progress.lock();
             match averaged {
                 Ok(averaged) => {
                     let begin = order.slice.start as usize * size_of::<f32>();

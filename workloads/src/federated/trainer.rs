@@ -2,9 +2,10 @@
 //! does not delay consensus or networking. The thread runs one job at a time.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::config::{EngineKind, Training};
@@ -12,7 +13,6 @@ use super::data::Examples;
 use super::engine::open_engine;
 use super::model;
 use super::train::{BatchOrder, Cancel, Engine, EngineError, Evaluation, FitOutcome};
-use crate::lock;
 
 /// Niceness of the training thread: the lowest priority.
 const NICENESS: libc::c_int = 19;
@@ -150,7 +150,7 @@ impl Trainer {
         let job: Job = Box::new(move |engine| drop(reply.send(work(engine))));
         match &self.executor {
             Executor::Thread(jobs) => jobs.send(job).await.map_err(|_| EngineError::Stopped)?,
-            Executor::Caller(engine) => job(lock(engine).as_mut()),
+            Executor::Caller(engine) => job(engine.lock().as_mut()),
         }
         result.await.map_err(|_| EngineError::Stopped)?
     }

@@ -5,17 +5,20 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use replication::net::transport::{Class, Frame, Handler, Refusal, Transport};
+use parking_lot::{Mutex, MutexGuard};
+use replication::blobs::{Courier, PinnedBlob};
+use replication::net::Timers;
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt as _, Courier, Digest, Epoch, Metadata,
-    NodeId, Phase, PinnedBlob, Slot, Timers,
+    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Metadata, NodeId,
+    Phase, Slot,
 };
 use tokio::sync::watch;
+use transport::{Class, Frame, Handler, Refusal, Transport};
 
 use super::checkpoint::{Writer, tensors};
 use super::config::Profile;
@@ -26,7 +29,6 @@ use super::policy::Fitness;
 use super::probe::Probes;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};
 use super::registrations::{Predecessors, Registrations};
-use crate::lock;
 
 /// Number of versions of the global parameters that a worker keeps in memory: one to train from and one to
 /// evaluate.
@@ -182,7 +184,7 @@ impl Worker {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Measures round-trip times to the peers until the future is dropped.
@@ -493,7 +495,7 @@ impl Handler for Inbox {
             protocol::FIT | protocol::EVALUATE => self.worker.on_instruction(from, request).await,
             protocol::TRANSFER_LEADERSHIP => {
                 let finished_round: u64 = protocol::head(&request)?;
-                lock(&self.predecessors).announce_transfer(from, finished_round);
+                self.predecessors.lock().announce_transfer(from, finished_round);
                 Ok(Frame::default())
             }
             protocol::PROBE => Ok(Frame::default()),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::NodeId;
-use replication::net::transport::{Class, Transport, TransportError};
 use tokio::time::{Instant, sleep, timeout_at};
+use transport::{Class, Transport, TransportError};
 
 use super::message::{
     Change, Command, Effect, Freshness, LogLine, Origin, Refused, Request, Response, SessionId, Status,
@@ -436,7 +436,7 @@ impl Client {
     fn handle_response(
         &mut self,
         operation: &mut Operation,
-        answer: Result<replication::net::transport::Frame, TransportError>,
+        answer: Result<transport::Frame, TransportError>,
     ) -> Result<Next, ClientError> {
         let protocol = |reason: String| Err(ClientError::Protocol { reason });
 

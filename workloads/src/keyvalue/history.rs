@@ -1,12 +1,11 @@
 //! The history of a benchmark: every operation of every client, with its times and outcome. It is the input
 //! to all consistency checks.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::lock;
 
 /// The type of a client operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,13 +80,13 @@ pub struct Log(Arc<Mutex<Vec<Operation>>>);
 impl Log {
     /// Adds a completed operation.
     pub fn add(&self, operation: Operation) {
-        lock(&self.0).push(operation);
+        self.0.lock().push(operation);
     }
 
     /// Removes and returns the operations added since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<Operation> {
-        std::mem::take(&mut *lock(&self.0))
+        std::mem::take(&mut *self.0.lock())
     }
 
     /// Starts tracking `operation`. It is added to the log when the returned guard is dropped, so cancelled

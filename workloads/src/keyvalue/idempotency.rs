@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use replication::net::transport::head;
 use serde::{Deserialize, Serialize};
+use transport::head;
 
 use super::message::{Change, Effect, Refused};
 

@@ -2,12 +2,10 @@
 //! due.
 
 use bytes::Bytes;
-use replication::net::transport::{Refusal, head};
-use replication::{
-    Checkpoint, CheckpointId, DEFAULT_RETAINED, EPOCH_BOUND_KEY, Epoch, Guarantee, Guarantees, Metadata,
-    Phase, Slot,
-};
+use replication::checkpoint::{DEFAULT_RETAINED, EPOCH_BOUND_KEY};
+use replication::{Checkpoint, CheckpointId, Epoch, Guarantee, Guarantees, Metadata, Phase, Slot};
 use serde::{Deserialize, Serialize};
+use transport::{Refusal, head};
 
 use super::machine::Machine;
 use super::message::Command;

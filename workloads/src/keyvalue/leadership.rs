@@ -16,7 +16,6 @@ use super::journal::SnapshotPolicy;
 use super::message::{Change, Command, Effect, Freshness, Response};
 use super::replica::{SinceSnapshot, may_diverge};
 use super::shared::{Leadership, PAUSE, Read, Shared, Write, look_up, unavailable};
-use crate::lock;
 
 pub(super) const MAX_BATCH_COMMANDS: usize = 1024;
 /// Size in bytes at which a batch is full.
@@ -37,12 +36,12 @@ impl Shared {
     pub(super) async fn lead(&self, epoch: Epoch) {
         let (writes, waiting_writes) = mpsc::channel(WAITING);
         let (reads, waiting_reads) = mpsc::channel(WAITING);
-        *lock(&self.leadership) = Some(Leadership { writes, reads });
+        *self.leadership.lock() = Some(Leadership { writes, reads });
         let error = tokio::select! {
             error = self.write_batches(epoch, waiting_writes) => error,
             error = self.answer_reads(epoch, waiting_reads) => error,
         };
-        *lock(&self.leadership) = None;
+        *self.leadership.lock() = None;
         tracing::info!(%epoch, %error, "leadership ended");
         sleep(PAUSE).await;
     }
@@ -90,21 +89,21 @@ impl Shared {
     async fn begin(&self, epoch: Epoch) -> Result<(), Failed> {
         // Write an empty batch first, so that this snapshot gets a higher number than every earlier snapshot.
         self.append(epoch, Vec::new()).await?;
-        let snapshot = lock(&self.replica).snapshot().to_checkpoint(epoch);
+        let snapshot = self.replica.lock().snapshot().to_checkpoint(epoch);
         put(&self.store, snapshot).await?;
-        lock(&self.replica).note_snapshot(SinceSnapshot::default());
+        self.replica.lock().note_snapshot(SinceSnapshot::default());
         Ok(())
     }
 
     /// Writes a batch and applies it; returns the result of each command, and the index of the first.
     async fn append(&self, epoch: Epoch, commands: Vec<Command>) -> Result<(Vec<Effect>, u64), Failed> {
-        let (batch, number) = lock(&self.replica).next(commands);
+        let (batch, number) = self.replica.lock().next(commands);
         let checkpoint = batch.to_checkpoint(epoch, number);
         let id = checkpoint.id();
         let bytes = checkpoint.parameters().len() as u64;
         put(&self.store, checkpoint).await?;
-        lock(&self.rates).note(Instant::now(), |bucket| bucket.appends += 1);
-        let mut replica = lock(&self.replica);
+        self.rates.lock().note(Instant::now(), |bucket| bucket.appends += 1);
+        let mut replica = self.replica.lock();
         let first = replica.machine().index() + 1;
         Ok((replica.apply(id, bytes, &batch), first))
     }
@@ -121,7 +120,7 @@ impl Shared {
             let lease = waiting.iter().all(|read| read.freshness == Freshness::Lease);
             match self.confirm(epoch, lease).await {
                 Ok(()) => {
-                    let replica = lock(&self.replica);
+                    let replica = self.replica.lock();
                     for Read { query, reply, .. } in waiting.drain(..) {
                         let _ = reply.send(look_up(replica.machine(), &query));
                     }
@@ -261,11 +260,11 @@ impl SnapshotWriter {
         }
 
         let (since, state_bytes) = {
-            let replica = lock(&shared.replica);
+            let replica = shared.replica.lock();
             (replica.since_snapshot(), replica.machine().bytes())
         };
         if self.running.is_empty() && policy.is_due(since.batches, since.bytes, state_bytes) {
-            let snapshot = lock(&shared.replica).snapshot();
+            let snapshot = shared.replica.lock().snapshot();
             self.taken = since;
             let store = shared.store.clone();
             self.running.spawn(async move {
@@ -288,7 +287,7 @@ impl SnapshotWriter {
         ended: Result<Result<(), StoreError>, tokio::task::JoinError>,
     ) -> Result<(), StoreError> {
         ended.map_err(|error| StoreError::Closed { reason: error.to_string() })??;
-        let mut replica = lock(&shared.replica);
+        let mut replica = shared.replica.lock();
         let now = replica.since_snapshot();
         let since =
             SinceSnapshot { batches: now.batches - self.taken.batches, bytes: now.bytes - self.taken.bytes };

@@ -5,10 +5,10 @@
 //! again before they execute it.
 
 use bytes::Bytes;
-use replication::net::transport::{Frame, Refusal, head};
 use replication::{Epoch, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use transport::{Frame, Refusal, head};
 
 /// Longest key, in bytes of UTF-8.
 pub const MAX_KEY_BYTES: usize = 1024;

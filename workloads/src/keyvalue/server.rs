@@ -10,14 +10,15 @@
 //! When the leader steps down, its queued requests fail with an unknown outcome, and clients retry them at
 //! the new leader with the same serial number. The server is independent of the transport and the backend.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::net::transport::{Frame, Handler, Refusal};
+use parking_lot::Mutex;
 use replication::{AnyStore, CheckpointStoreExt as _, Epoch, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
+use transport::{Frame, Handler, Refusal};
 
 use super::machine::Machine;
 use super::message::{Command, Freshness, Request, Response, Status, check_key, decode, encode};
@@ -25,7 +26,6 @@ use super::rates::{Bucket, Rates};
 use super::replica::{Replica, ReplicaError};
 pub use super::shared::Admission;
 use super::shared::{PAUSE, Query, Read, Shared, Write, look_up, unavailable};
-use crate::lock;
 
 /// How often a follower polls its store for new batches.
 pub const REFRESH: Duration = Duration::from_millis(20);
@@ -87,7 +87,7 @@ impl Server {
                 changed = aggregator.wait_for(|now| *now != epoch) => changed.is_err(),
                 () = shared.serve(epoch) => false,
             };
-            *lock(&shared.leadership) = None;
+            *shared.leadership.lock() = None;
             if ended {
                 return;
             }
@@ -113,13 +113,13 @@ impl Server {
 
     /// Calls `read` with this node's state machine, which may be stale. Writes are blocked meanwhile.
     pub fn read_replica<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
-        read(lock(&self.0.replica).machine())
+        read(self.0.replica.lock().machine())
     }
 
     /// Returns a copy of this node's replica.
     #[must_use]
     pub fn copy(&self) -> Replica {
-        lock(&self.0.replica).clone()
+        self.0.replica.lock().clone()
     }
 }
 
@@ -141,7 +141,7 @@ impl Shared {
             },
             Request::Page { after, freshness } => self.read(Query::After(after), freshness).await,
             Request::Status => Response::Status(Box::new(self.status())),
-            Request::Log { lines } => Response::Log(lock(&self.replica).log(lines)),
+            Request::Log { lines } => Response::Log(self.replica.lock().log(lines)),
             Request::Configuration => Response::Configuration(self.configuration.clone()),
             Request::Leave => match self.store.leave().await {
                 Ok(()) => {
@@ -172,21 +172,21 @@ impl Shared {
             return Response::Invalid { reason: error.to_string() };
         }
         let (reply, answer) = oneshot::channel();
-        let queue = lock(&self.leadership).as_ref().map(|leadership| leadership.writes.clone());
+        let queue = self.leadership.lock().as_ref().map(|leadership| leadership.writes.clone());
         let response = self.ask(queue, Write { command, reply }, answer).await;
-        lock(&self.rates).note(Instant::now(), |bucket| bucket.writes += 1);
+        self.rates.lock().note(Instant::now(), |bucket| bucket.writes += 1);
         response
     }
 
     async fn read(&self, query: Query, freshness: Freshness) -> Response {
         let response = if freshness == Freshness::Local {
-            look_up(lock(&self.replica).machine(), &query)
+            look_up(self.replica.lock().machine(), &query)
         } else {
             let (reply, answer) = oneshot::channel();
-            let queue = lock(&self.leadership).as_ref().map(|leadership| leadership.reads.clone());
+            let queue = self.leadership.lock().as_ref().map(|leadership| leadership.reads.clone());
             self.ask(queue, Read { query, freshness, reply }, answer).await
         };
-        lock(&self.rates).note(Instant::now(), |bucket| bucket.reads += 1);
+        self.rates.lock().note(Instant::now(), |bucket| bucket.reads += 1);
         response
     }
 
@@ -218,12 +218,12 @@ impl Shared {
         members.push(self.node);
         members.sort_unstable();
         members.dedup();
-        let Bucket { reads, writes, appends } = lock(&self.rates).last_10_s(Instant::now());
-        let replica = lock(&self.replica);
+        let Bucket { reads, writes, appends } = self.rates.lock().last_10_s(Instant::now());
+        let replica = self.replica.lock();
         let machine = replica.machine();
         Status {
             node: self.node,
-            leads: lock(&self.leadership).is_some(),
+            leads: self.leadership.lock().is_some(),
             epoch,
             index: machine.index(),
             batches: replica.last().map_or(0, |last| last.round),
@@ -255,7 +255,7 @@ impl Shared {
             sleep(PAUSE).await;
         };
 
-        *lock(&self.replica) = replica;
+        *self.replica.lock() = replica;
         match leads {
             Some(epoch) => self.lead(epoch).await,
             None => self.follow().await,
@@ -277,11 +277,11 @@ impl Shared {
     /// Applies batches from the store until one cannot be read.
     async fn follow(&self) {
         loop {
-            let position = lock(&self.replica).position();
+            let position = self.replica.lock().position();
             match position.next_step(self.store.as_ref()).await {
                 Ok(Some(step)) => {
-                    lock(&self.replica).take(step);
-                    lock(&self.rates).note(Instant::now(), |bucket| bucket.appends += 1);
+                    self.replica.lock().take(step);
+                    self.rates.lock().note(Instant::now(), |bucket| bucket.appends += 1);
                 }
                 Ok(None) => sleep(REFRESH).await,
                 Err(error) => {

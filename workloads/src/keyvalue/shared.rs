@@ -1,8 +1,8 @@
 //! The state of a server, which its request handlers and its leader share.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use replication::{AnyStore, NodeId, Outcome, StoreError};
 use tokio::sync::{mpsc, oneshot, watch};
 

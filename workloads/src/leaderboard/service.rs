@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use replication::net::transport::{Class, Transport, TransportError};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use transport::{Class, Transport, TransportError};
 
 use super::board::{self, Invalid, MAX_PLAYERS, RankingEntry};
 use crate::keyvalue::Server;

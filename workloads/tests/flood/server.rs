@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use async_trait::async_trait;
 use bytes::Bytes;
 use replication::NodeId;
-use replication::net::transport::{Class, Frame, Handler, Refusal, Transport, head};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use transport::{Class, Frame, Handler, Refusal, Transport, head};
 use workloads::keyvalue::machine::Machine;
 use workloads::keyvalue::message::{self, Command, Freshness, Request, Response, decode, encode};
 

@@ -1,8 +1,9 @@
 //! Tests that workers and the aggregator check who sends a message, and the digest of its parameters.
 
-use replication::net::transport::{Class, Falsify, Frame};
+use replication::config::Payload;
 use replication::testkit::solo::frame;
-use replication::{Digest, Epoch, Payload};
+use replication::{Digest, Epoch};
+use transport::{Class, Falsify, Frame};
 use workloads::federated::{Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, trains_for};

@@ -1,6 +1,8 @@
 //! Tests jobs whose checkpoints are on a few holders.
 
-use replication::{NodeId, Payload, StoreEvent};
+use replication::NodeId;
+use replication::config::Payload;
+use replication::event::StoreEvent;
 use workloads::federated::{Config, Event, Profile};
 
 use crate::job::{Job, assert_final_parameters, config, raft, trains_for};

@@ -8,16 +8,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use protocols::Raft;
-use replication::net::transport::Transport;
-use replication::net::transport::channel::LinkSpec;
+use replication::config::{ElectionTimeout, Exchange, Payload};
 use replication::node::Planes;
 use replication::testkit::TestCluster;
-use replication::{
-    AnyStore, CheckpointStoreExt as _, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Settings,
-    Slot, StoreConfig,
-};
+use replication::{AnyStore, CheckpointStoreExt as _, Digest, NodeId, Phase, Settings, Slot, StoreConfig};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use transport::Transport;
+use transport::channel::LinkSpec;
 use workloads::federated::{
     self, Config, EngineKind, Evaluation, Event, JobError, Learner, LearnerError, Participant, Partition,
     Policy, Profile, SizedLearner, Training, Update, model,
@@ -110,7 +108,7 @@ pub(crate) fn raft(count: u64, payload: Payload) -> StoreConfig {
 }
 
 pub(crate) fn raft_among(
-    options: impl Into<replication::AnyOptions>,
+    options: impl Into<replication::backend::AnyOptions>,
     count: u64,
     payload: Payload,
 ) -> StoreConfig {

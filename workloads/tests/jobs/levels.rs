@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use protocols::Local;
-use replication::{NodeId, Payload, Settings, Slot, StoreConfig};
+use replication::config::Payload;
+use replication::{NodeId, Settings, Slot, StoreConfig};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, raft, trains_for};

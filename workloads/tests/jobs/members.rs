@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use protocols::{Raft, RaftSubset};
-use replication::{NodeId, Payload, Phase, Slot};
+use replication::config::Payload;
+use replication::{NodeId, Phase, Slot};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, raft_among, trains_for};
@@ -28,7 +29,10 @@ fn fit_workers(job: &Job) -> BTreeMap<u64, u32> {
 
 /// The cluster grows from five to seven nodes and shrinks to four, within ten rounds of training. The
 /// aggregator is among the nodes that leave.
-async fn five_become_seven_and_then_four(options: impl Into<replication::AnyOptions>, payload: Payload) {
+async fn five_become_seven_and_then_four(
+    options: impl Into<replication::backend::AnyOptions>,
+    payload: Payload,
+) {
     let config = Config { min_fit_clients: 2, ..config(5, 10, Profile::Once) };
     let backend = raft_among(options, 5, payload);
     let mut job = Job::start_on(backend, false, config, |_| trains_for(2)).await;

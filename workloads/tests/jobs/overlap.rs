@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use replication::{CheckpointId, Digest, Payload};
+use replication::config::Payload;
+use replication::{CheckpointId, Digest};
 use workloads::federated::{Config, EngineKind, Event, FitTime, Policy, Profile};
 
 use super::job::{Job, config, raft, trains_for};

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use replication::{NodeId, Payload};
+use replication::NodeId;
+use replication::config::Payload;
 use workloads::federated::{Config, Event, Policy, Profile};
 
 use super::job::{Job, assert_final_parameters, config, trains_for};

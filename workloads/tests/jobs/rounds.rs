@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use replication::{CheckpointStoreExt as _, Digest, NodeId, Payload, Phase, Slot};
+use replication::config::Payload;
+use replication::{CheckpointStoreExt as _, Digest, NodeId, Phase, Slot};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{FakeLearner, Job, assert_final_parameters, config, trains_for};
@@ -215,12 +216,9 @@ async fn workers_reject_an_epoch_that_the_store_has_not_reported() {
     let epoch = replication::Epoch { counter: u64::MAX, node: impostor };
     let head = postcard::to_stdvec(&(epoch, 1_u64, Digest::of(b""))).unwrap();
     // 65 is the message tag of a fit instruction (the private constant `protocol::FIT`).
-    let instruction = replication::net::transport::Frame::new(65, head);
-    let response = job.nodes[&impostor].learning.request(
-        victim,
-        replication::net::transport::Class::LearningControl,
-        instruction,
-    );
+    let instruction = transport::Frame::new(65, head);
+    let response =
+        job.nodes[&impostor].learning.request(victim, transport::Class::LearningControl, instruction);
     let refusal = response.await.unwrap_err().to_string();
     assert!(refusal.contains("unknown epoch"), "{refusal}");
     job.completed().await;

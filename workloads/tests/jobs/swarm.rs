@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replication::net::transport::Class;
-use replication::{Digest, Exchange, NodeId};
+use replication::config::Exchange;
+use replication::{Digest, NodeId};
+use transport::Class;
 use workloads::federated::{Config, EngineKind, Event, Profile};
 
 use super::job::{Job, config};

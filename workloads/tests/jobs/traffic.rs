@@ -1,7 +1,7 @@
 //! Tests how many copies of the parameters a job sends on the learning plane and on the replication plane.
 
-use replication::Payload;
-use replication::net::transport::Class;
+use replication::config::Payload;
+use transport::Class;
 use workloads::federated::{Config, Event, Profile, model};
 
 use super::job::{Job, Node, assert_final_parameters, config, trains_for};

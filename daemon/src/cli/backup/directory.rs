@@ -24,8 +24,8 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, bail, ensure};
 use indicatif::ProgressBar;
-use replication::support::private;
 use serde::{Deserialize, Serialize};
+use support::private;
 
 use crate::BadInput;
 use crate::cli::paths::{check_own, create_own_dir};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
-use replication::{StorageError, Survivor};
+use replication::store::Survivor;
+use storage::StorageError;
 
 use super::directory::{Checkpoint, Job};
 use crate::BadInput;

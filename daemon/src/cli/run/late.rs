@@ -14,9 +14,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::http::Method;
 use replication::Digest;
-use replication::support::private;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use support::private;
 
 use super::watch::Watch;
 use super::{Runner, log};

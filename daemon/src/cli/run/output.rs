@@ -8,15 +8,14 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::termios::{self, OptionalActions, OutputModes};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
-
-use crate::lock;
 
 const TAIL_BYTES: usize = 16 * 1024;
 /// The rest of a longer line is left out, so that it cannot push out its own start and the lines before it.
@@ -94,18 +93,18 @@ impl Output {
     /// Waits until all output is passed on, and returns its end. The command's processes must have exited.
     pub(super) async fn finish(self) -> String {
         let has_stalled = |done_before: u64| {
-            let Progress { begun, done, .. } = *lock(&self.progress);
+            let Progress { begun, done, .. } = *self.progress.lock();
             begun == done && done == done_before
         };
         for mut copy in self.copies {
             loop {
-                let done_before = lock(&self.progress).done;
+                let done_before = self.progress.lock().done;
                 if timeout(END_TIMEOUT, &mut copy).await.is_ok() || has_stalled(done_before) {
                     break;
                 }
             }
         }
-        String::from_utf8_lossy(lock(&self.progress).tail.make_contiguous()).into_owned()
+        String::from_utf8_lossy(self.progress.lock().tail.make_contiguous()).into_owned()
     }
 }
 
@@ -143,7 +142,7 @@ fn copy(mut source: File, mut target: File, progress: &Mutex<Progress>) {
             Ok(length) => &buffer[..length],
         };
         {
-            let Progress { tail, begun, .. } = &mut *lock(progress);
+            let Progress { tail, begun, .. } = &mut *progress.lock();
             line.push(bytes, tail);
             *begun += 1;
         }
@@ -153,10 +152,10 @@ fn copy(mut source: File, mut target: File, progress: &Mutex<Progress>) {
         if is_terminal {
             let _ = termios::tcgetwinsize(&target).and_then(|size| termios::tcsetwinsize(&source, size));
         }
-        lock(progress).done += 1;
+        progress.lock().done += 1;
     }
 
     if !line.0.is_empty() {
-        line.push(b"\n", &mut lock(progress).tail);
+        line.push(b"\n", &mut progress.lock().tail);
     }
 }

@@ -8,8 +8,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use replication::support::private;
 use serde::{Deserialize, Serialize};
+use support::private;
 
 use crate::cli::paths::{create_own_dir, is_mount_root};
 use crate::folder::{Exclude, PIECE_BYTES, walk};

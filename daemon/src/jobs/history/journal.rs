@@ -1,14 +1,12 @@
 //! Collects a process's output and metrics in memory until they are stored. Adding to a journal never waits.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::attendance::Attendance;
 use super::segment::{Segment, Source};
 use crate::error::error_line;
-use crate::lock;
 
 /// Between two writes, a journal keeps its newest lines up to this total size.
 const MAX_PENDING_BYTES: usize = 256 * 1024;
@@ -118,7 +116,7 @@ pub struct Journal {
 
 impl Journal {
     fn change(&self, change: impl FnOnce(&mut Splitter, &mut Batch)) {
-        let (splitter, batch) = &mut *lock(&self.pending);
+        let (splitter, batch) = &mut *self.pending.lock();
         change(splitter, batch);
         self.changed.notify_one();
     }
@@ -172,7 +170,7 @@ impl Journal {
 
     /// Takes what has been added. Returns `None` if there is nothing to write.
     pub(super) fn take(&self, is_last: bool) -> Option<Batch> {
-        let (_, batch) = &mut *lock(&self.pending);
+        let (_, batch) = &mut *self.pending.lock();
         let next = Batch { sequence: batch.sequence + 1, ..Batch::default() };
         (is_last || batch.content != next.content || !batch.warnings.is_empty())
             .then(|| Batch { is_last, ..std::mem::replace(batch, next) })

@@ -17,7 +17,9 @@ mod segment;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use replication::{Digest, EPOCH_BOUND_KEY, Metadata, Node, NodeId, RETAIN_KEY, Record, StoreError, Timers};
+use replication::checkpoint::{EPOCH_BOUND_KEY, RETAIN_KEY};
+use replication::net::Timers;
+use replication::{Digest, Metadata, Node, NodeId, Record, StoreError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use utoipa::ToSchema;

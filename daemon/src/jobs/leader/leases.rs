@@ -9,11 +9,11 @@ use replication::{Confirmation, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Job, Leader, log_events};
+use crate::Error;
 use crate::jobs::events::{Ending, Event};
 use crate::jobs::lease::{Claim, Claims, Control, Holder, Lease, LeaseState, Release, Status};
 use crate::jobs::register::Writer;
 use crate::jobs::{CLAIM_INTERVAL, JobName};
-use crate::{Error, lock};
 
 impl Leader {
     pub(super) fn event(&self, text: &str) -> Option<Event> {
@@ -119,7 +119,7 @@ impl Leader {
         for claim in report.claims.iter().chain(&report.ended) {
             self.job(&claim.job).hear(claim, self.unix_s());
         }
-        if !lock(&self.hosts).record(from, report.clone(), Instant::now()) {
+        if !self.hosts.lock().record(from, report.clone(), Instant::now()) {
             return BTreeMap::new();
         }
 
@@ -134,7 +134,7 @@ impl Leader {
             join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect();
 
         // A new holder may release its lease before its host reports again, and must not look like a standby then.
-        lock(&self.hosts).record_answers(from, &answers);
+        self.hosts.lock().record_answers(from, &answers);
         answers
     }
 
@@ -184,7 +184,7 @@ impl Leader {
             // returns, and end the lease of a trainer that never failed.
             let confirmed = self.node.store.confirm(self.epoch, Confirmation::Index).await;
             if confirmed.is_err() {
-                lock(&self.outage).record(Instant::now());
+                self.outage.lock().record(Instant::now());
             }
         }
         if let Some(state) = answer() {

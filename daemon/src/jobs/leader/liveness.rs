@@ -10,7 +10,6 @@ use crate::jobs::expiry::HostContact;
 use crate::jobs::lease::{Claims, Holder, Lease};
 use crate::jobs::register::Versioned as _;
 use crate::jobs::{Catalog, JobName, Lag};
-use crate::lock;
 
 impl Leader {
     /// Returns the live trainers that wait for the lease of `job`.
@@ -19,7 +18,7 @@ impl Leader {
             let claims = report.claims.iter().filter(|claim| claim.job == *job && claim.token.is_none());
             claims.map(|claim| claim.holder(node)).collect::<Vec<_>>()
         };
-        let mut claimants: Vec<Holder> = lock(&self.hosts).iter().flat_map(of_host).collect();
+        let mut claimants: Vec<Holder> = self.hosts.lock().iter().flat_map(of_host).collect();
         claimants.retain(|claimant| self.is_alive(Holder { timeout_ms: None, ..*claimant }));
         claimants
     }
@@ -30,7 +29,7 @@ impl Leader {
         let connected = self.node.planes.replication.connected().borrow().clone();
         let is_up = |node: &NodeId| *node == self.node.id() || connected.contains(node);
         let stands_by = |(node, report): (NodeId, &Claims)| report.standing_by.contains(job).then_some(node);
-        lock(&self.hosts).iter().filter_map(stands_by).filter(is_up).collect()
+        self.hosts.lock().iter().filter_map(stands_by).filter(is_up).collect()
     }
 
     pub(super) fn is_held(&self, lease: &Lease) -> bool {
@@ -38,7 +37,7 @@ impl Leader {
     }
 
     pub(super) fn has_withdrawn(&self, holder: Holder) -> bool {
-        lock(&self.hosts).has_withdrawn(holder)
+        self.hosts.lock().has_withdrawn(holder)
     }
 
     pub(super) fn is_unreplicated(&self, job: &Job, lag: Lag) -> bool {
@@ -52,9 +51,9 @@ impl Leader {
 
     /// Returns the lag that the host of `holder` has last reported, and when, unless those saves are stored by now.
     fn reported_lag(&self, holder: Holder) -> Option<(Lag, Instant)> {
-        let has_reported = lock(&self.hosts).arrival(holder.node).is_some();
+        let has_reported = self.hosts.lock().arrival(holder.node).is_some();
         let reports = if has_reported { &self.hosts } else { &*self.lagging };
-        let (claim, arrived) = lock(reports).claim_of(holder)?;
+        let (claim, arrived) = reports.lock().claim_of(holder)?;
         let lag = claim.lag.filter(|lag| self.is_unreplicated(&self.job(&claim.job), *lag))?;
         Some((lag, arrived))
     }
@@ -74,7 +73,7 @@ impl Leader {
     /// Returns whether the process that was granted a lease should be considered alive, based on the latest
     /// report from its host.
     pub(super) fn is_alive(&self, holder: Holder) -> bool {
-        let is_excused = lock(&self.outage).excuses_silence(Instant::now());
+        let is_excused = self.outage.lock().excuses_silence(Instant::now());
         !self.has_withdrawn(holder) && (is_excused || !self.time_left(holder).is_zero())
     }
 
@@ -87,7 +86,7 @@ impl Leader {
         let round_trip = planes.learning.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
         let is_connected =
             holder.node == self.node.id() || planes.replication.connected().borrow().contains(&holder.node);
-        let reported = lock(&self.hosts).arrival(holder.node);
+        let reported = self.hosts.lock().arrival(holder.node);
         HostContact {
             reported,
             round_trip: round_trip.map_or(Duration::ZERO, |(_, time)| time),

@@ -5,11 +5,13 @@ mod leases;
 mod liveness;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use replication::{BlobRef, Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
+use parking_lot::Mutex;
+use replication::blobs::{BlobRef, PinnedBlob};
+use replication::{Confirmation, Epoch, Node, NodeId, StoreError};
 use tokio::time::Instant;
 
 use super::catalog::{Catalog, Change, Content};
@@ -23,8 +25,8 @@ use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
 use super::reports::Reports;
 use super::{Clock, JobName, Lag, Observer, Use, fetch, read, replay};
+use crate::Error;
 use crate::error::error_line;
-use crate::{Error, lock};
 
 /// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
 /// leader that it did not know about.
@@ -54,7 +56,7 @@ struct Heard {
 
 impl Job {
     fn heard_of(&self, token: u64) -> Option<Heard> {
-        lock(&self.last_heard).clone().filter(|heard| heard.token == token)
+        self.last_heard.lock().clone().filter(|heard| heard.token == token)
     }
 
     fn error_of(&self, lease: &Lease) -> Option<String> {
@@ -62,7 +64,7 @@ impl Job {
     }
 
     fn hear(&self, claim: &Claim, unix_s: u64) {
-        let mut last = lock(&self.last_heard);
+        let mut last = self.last_heard.lock();
         // A former holder may not know yet that its lease has ended.
         let Some(token) = claim.token.filter(|token| last.as_ref().is_none_or(|last| last.token <= *token))
         else {
@@ -139,7 +141,7 @@ impl Leader {
                 is_logging: AtomicBool::new(false),
             })
         };
-        lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
+        self.jobs.lock().entry(name.clone()).or_insert_with(new).clone()
     }
 
     fn unix_s(&self) -> u64 {
@@ -154,7 +156,7 @@ impl Leader {
     pub(super) async fn list(&self) -> Result<Vec<Catalog>, Error> {
         let mut all = Catalog::all(&self.node.store.list().await?);
         for catalog in &mut all {
-            let known = lock(&self.jobs).get(&catalog.job).and_then(|job| job.catalog.known());
+            let known = self.jobs.lock().get(&catalog.job).and_then(|job| job.catalog.known());
             *catalog = known.unwrap_or_else(|| catalog.clone());
         }
         all.retain(|catalog| catalog.newest().is_some());

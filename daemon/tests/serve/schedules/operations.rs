@@ -17,8 +17,12 @@ use checkpoint_store::jobs::{Control, Fence, Identity, Jobs};
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use replication::NodeId;
+use replication::event::AdmissionState;
+use replication::node::Bootstrap;
 use replication::node::recover::recover_storage;
-use replication::{AdmissionState, Bootstrap, LogEnd, NodeId, Survivor};
+use replication::protocol::LogEnd;
+use replication::store::Survivor;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

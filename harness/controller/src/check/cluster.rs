@@ -9,9 +9,9 @@ use anyhow::{Result, bail};
 use external::{Declared, Host, HostError, Setup, System, Tuning};
 use futures_util::future::{join_all, select_all, try_join_all};
 use replication::NodeId;
-use replication::net::transport::identity;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use transport::identity;
 
 use super::testbed::Testbed;
 

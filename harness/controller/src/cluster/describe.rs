@@ -1,7 +1,7 @@
 //! Describes the last event of a node, for the message of a run that has stalled.
 
 use node::control::{Lifecycle, NodeEvent};
-use replication::StoreEvent;
+use replication::event::StoreEvent;
 use workloads::federated::Event;
 
 use super::list;

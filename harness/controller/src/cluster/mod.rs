@@ -7,9 +7,10 @@ use std::fmt::Write as _;
 
 use node::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
 use node::meter::Usage;
-use replication::store::settings::{Membership, Replicas};
-use replication::store::suitability::Resources;
-use replication::{AdmissionState, CheckpointId, Epoch, NodeId, Slot, StoreEvent};
+use replication::config::Resources;
+use replication::event::{AdmissionState, StoreEvent};
+use replication::protocol::{Membership, Replicas};
+use replication::{CheckpointId, Epoch, NodeId, Slot};
 use schema::rows::AsOf;
 use workloads::federated::Event;
 

@@ -71,7 +71,7 @@ pub trait Placement: fmt::Debug {
         let paths = if disk.cluster.is_empty() {
             vec![disk.folder(node)]
         } else {
-            vec![replication::Storage::chunk_file(&database), database]
+            vec![storage::Storage::chunk_file(&database), database]
         };
         paths.iter().try_for_each(|path| match remove(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

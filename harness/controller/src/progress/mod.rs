@@ -7,12 +7,13 @@ mod summary;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use node::control::NodeEvent;
-use replication::{AdmissionState, CheckpointId, Epoch, NodeId, StoreEvent};
+use parking_lot::Mutex;
+use replication::event::{AdmissionState, StoreEvent};
+use replication::{CheckpointId, Epoch, NodeId};
 use schema::units::{show_bytes, show_ns};
 use workloads::federated::Event;
 
@@ -135,7 +136,7 @@ impl Progress {
             }
             NodeEvent::Federated(Event::CheckpointFailed { id, reason, .. }) => {
                 let news = Some((*id, reason.clone()));
-                let mut printed = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut printed = self.refused.lock();
                 if *printed != news {
                     self.note(&format!("node {node}: checkpoint {id} was not acknowledged: {reason}"));
                     *printed = news;

@@ -129,7 +129,7 @@ fn show_outcome(outcome: Outcome) -> &'static str {
 fn show_checkpoint(held: &FinalCheckpoint, backend: &str) -> String {
     let place = match held.replicas.len() {
         // Only an external system knows where its copies are.
-        _ if replication::described(backend).is_none() => format!("in {backend}"),
+        _ if replication::backend::described(backend).is_none() => format!("in {backend}"),
         1 => "on 1 node".into(),
         count => format!("on {count} nodes"),
     };

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use node::capture::{Direction, InterfaceCounts};
 use node::control::{Captured, Status};
 use replication::NodeId;
-use replication::net::transport::{DatagramCount, Traffic};
 use schema::rows::{self, CaptureTotal, Source};
 use serde::{Deserialize, Serialize};
+use transport::{DatagramCount, Traffic};
 
 /// A run's traffic counts are invalid if a capture differs from its interface's counters by more than this
 /// fraction.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use node::control::Counted;
 use replication::NodeId;
-use replication::net::transport::{Class, DatagramCount, Lane, Traffic};
 use schema::rows::DATAGRAM_HEADER_BYTES;
 use serde::{Deserialize, Serialize};
+use transport::{Class, DatagramCount, Lane, Traffic};
 
 use crate::cluster::NodeView;
 

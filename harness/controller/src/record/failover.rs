@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use node::control::NodeEvent;
-use replication::{Epoch, NodeId, Phase, StoreEvent};
+use replication::event::StoreEvent;
+use replication::{Epoch, NodeId, Phase};
 use schema::rows::{Failover, STAGES};
 use serde::{Deserialize, Serialize};
 use workloads::federated::Event;

@@ -347,7 +347,8 @@ pub fn make_folder(out: &Path, started: OffsetDateTime, host: &str) -> anyhow::R
 #[cfg(test)]
 mod tests {
     use node::control::Status;
-    use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
+    use replication::event::StoreEvent;
+    use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot};
     use workloads::federated::Event;
 
     use super::*;

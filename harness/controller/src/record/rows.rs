@@ -1,8 +1,9 @@
 //! Converts node events and statuses to table rows.
 
 use node::control::{NodeEvent, Status};
-use replication::store::suitability::Resources;
-use replication::{Guarantee, NodeId, Slot, StoreEvent};
+use replication::config::Resources;
+use replication::event::StoreEvent;
+use replication::{Guarantee, NodeId, Slot};
 use schema::rows::{AsOf, Checkpoint, Node, RareEvent, Round};
 use workloads::federated::Event;
 

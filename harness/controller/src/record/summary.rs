@@ -5,12 +5,11 @@ use std::fmt;
 use std::path::PathBuf;
 
 use node::flower_memory::FlowerMemory;
-use replication::{Delivery, Payload};
+use replication::config::{Delivery, Payload};
 use schema::results::QuorumLoss;
 use serde::{Deserialize, Serialize};
 
-use super::Cost;
-use super::{FailoverSummary, Outcome, TrafficSummary};
+use super::{Cost, FailoverSummary, Outcome, TrafficSummary};
 
 /// The newest acknowledged global checkpoint of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

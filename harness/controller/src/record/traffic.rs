@@ -3,9 +3,9 @@
 
 use node::control::{Counted, Status};
 use replication::NodeId;
-use replication::net::liveness::LivenessCount;
-use replication::net::transport::{Class, Traffic};
 use schema::rows;
+use transport::liveness::LivenessCount;
+use transport::{Class, Traffic};
 
 /// Payload bytes of UDP and TCP that a node sent during the job, by plane.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl std::iter::Sum for Sent {
 
 #[cfg(test)]
 mod tests {
-    use replication::net::transport::{DatagramCount, FrameCount};
+    use transport::{DatagramCount, FrameCount};
 
     use super::*;
 

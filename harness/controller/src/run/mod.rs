@@ -27,10 +27,9 @@ mod timeline;
 mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
-use std::fs;
 use std::path::{self, PathBuf};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use anyhow::{Context as _, bail};
 use node::board::Board;
@@ -39,9 +38,9 @@ use node::control::controller_end::{Incoming, Links};
 use node::control::{
     Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
 };
-use replication::net::transport::identity::CLIENT;
-use replication::store::settings::Shortfall;
-use replication::{NodeId, StoreEvent};
+use replication::NodeId;
+use replication::event::StoreEvent;
+use replication::protocol::Shortfall;
 use schema::identity::{self, Identity, Issue};
 use schema::plan::{PlacementKind, Trial};
 use schema::results::{MODEL, QuorumLoss};
@@ -50,6 +49,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
+use transport::identity::CLIENT;
 
 use self::clocks::ClockBook;
 use self::leaderless::LeaderlessSpans;

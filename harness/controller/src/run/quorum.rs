@@ -2,7 +2,7 @@
 
 use node::clock;
 use replication::NodeId;
-use replication::store::settings::{Membership, QuorumRule};
+use replication::protocol::{Membership, QuorumRule};
 use schema::results::QuorumLoss;
 
 use super::Controller;

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 
 use node::control::node_end::{self, Command, Outbox};
 use node::control::{HeldCheckpoint, Status};
-use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
+use replication::event::StoreEvent;
+use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot};
 use schema::plan::Durability;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Barrier;

@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use node::board;
-use replication::support::private;
-use replication::{NodeId, Storage};
+use replication::NodeId;
 use schema::exit::Usage;
 use schema::plan::{DiskStore, Durability, PlacementKind, Plan, Trial};
 use serde::{Deserialize, Serialize};
+use storage::Storage;
+use support::private;
 
 use super::volume::{PrivateMounts, Volume};
 

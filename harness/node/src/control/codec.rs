@@ -162,7 +162,8 @@ impl<W: AsyncWrite + Unpin> LineWriter<W> {
 
 #[cfg(test)]
 mod tests {
-    use replication::{Epoch, NodeId, StoreEvent};
+    use replication::event::StoreEvent;
+    use replication::{Epoch, NodeId};
     use schema::identity::Identity;
     use workloads::federated::Event;
 

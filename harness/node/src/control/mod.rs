@@ -8,13 +8,14 @@ pub mod codec;
 pub mod controller_end;
 pub mod node_end;
 
-pub use replication::HeldCheckpoint;
-use replication::net::liveness::LivenessCount;
-use replication::net::transport::{DatagramCount, FrameCount, Traffic};
-use replication::store::suitability::Resources;
-use replication::{Epoch, StoreEvent};
+use replication::Epoch;
+pub use replication::checkpoint::HeldCheckpoint;
+use replication::config::Resources;
+use replication::event::StoreEvent;
 pub use schema::control::{Entry, Impair, LinkLoss, Message, Signal, Start, ToNode};
 use serde::{Deserialize, Serialize};
+use transport::liveness::LivenessCount;
+use transport::{DatagramCount, FrameCount, Traffic};
 use workloads::federated;
 
 use crate::board::Board;

@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use replication::{NodeId, Observer, StoreEvent};
+use replication::NodeId;
+use replication::event::{Observer, StoreEvent};
 use tokio::io::{AsyncBufRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 use workloads::federated;

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use replication::NodeId;
-use replication::net::transport::identity::Plane;
-use replication::net::transport::quic::{QuicConfig, QuicTransport};
 use schema::exit::Usage;
 use schema::identity::Identity;
 use schema::plan::Plan;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+use transport::identity::Plane;
+use transport::quic::{QuicConfig, QuicTransport};
 use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 
 /// Version of the file format.

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use replication::NodeId;
-use replication::net::transport::Transport as _;
-use replication::net::transport::quic::QuicTransport;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use transport::Transport as _;
+use transport::quic::QuicTransport;
 use workloads::keyvalue::Client;
 use workloads::keyvalue::client::Settings;
 use workloads::keyvalue::history::Log;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::net::transport::route::{Bottleneck, Capacity, Queue, Route};
 use schema::link::{Hop, RadioLink, neighbours};
+use transport::route::{Bottleneck, Capacity, Queue, Route};
 
 /// How often a radio sends a frame before it gives up: the short retry limit of IEEE 802.11.
 const MAX_ATTEMPTS: i32 = 7;

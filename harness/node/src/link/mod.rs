@@ -10,11 +10,11 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::NodeId;
-use replication::net::transport::channel::LinkSpec;
-use replication::net::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route, Trace};
 use schema::exit::Usage;
 use schema::link::{Link, Shape, Topology};
 use schema::plan::{Places, Plan};
+use transport::channel::LinkSpec;
+use transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route, Trace};
 
 use self::mesh::MeshRoutes;
 

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::net::transport::route::LinkModel as _;
+use replication::backend::falsify;
 use replication::node::{Addresses, Faults, Network, QuicNetwork};
-use replication::store::byzantine::falsify;
 use schema::identity::trainers_of;
 use schema::plan::Plan;
+use transport::route::LinkModel as _;
 
 use crate::control::{Impair, LinkLoss, Start};
 use crate::link::Routes;

@@ -9,16 +9,18 @@ mod system;
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use external::External;
+use parking_lot::Mutex;
+use replication::config::Resources;
+use replication::event::{Observer, StoreEvent};
 use replication::node::{Disk, Network, Planes};
-use replication::store::suitability::Resources;
-use replication::support::work::{self, WorkTime};
-use replication::{CheckpointStoreExt as _, NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
+use replication::{CheckpointStoreExt as _, NodeConfig, StoreConfig, StoreError};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
+use support::work::{self, WorkTime};
 use tokio::sync::mpsc;
 use workloads::federated::{self, Policy, Profile};
 use workloads::tensors;
@@ -29,9 +31,8 @@ use crate::capture::{Capture, Settings};
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Status, UNASKED};
 use crate::flower_memory::FlowerMemory;
-use crate::meter;
-use crate::resources;
 use crate::simulation::Simulation;
+use crate::{meter, resources};
 
 /// How long a node waits for its store to connect to the other nodes before it starts the job anyway.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -364,7 +365,7 @@ impl Node {
 
     /// Returns the newest checkpoint that this node stores. The checkpoints of the built-in workloads are
     /// tried first, and then those of users' named jobs, such as a Flower app.
-    pub(crate) fn held(&self) -> Option<replication::HeldCheckpoint> {
+    pub(crate) fn held(&self) -> Option<replication::checkpoint::HeldCheckpoint> {
         let held = self.inner.store.held();
         #[cfg(feature = "flower")]
         let held = held.or_else(|| checkpoint_store::jobs::held(&*self.inner.store));
@@ -377,7 +378,7 @@ impl Node {
             latest: self.held(),
             epoch: *self.inner.store.aggregator().borrow(),
             usage: meter::usage(self.work_before),
-            flower_memory: *self.flower_memory.lock().unwrap_or_else(PoisonError::into_inner),
+            flower_memory: *self.flower_memory.lock(),
             learning: self.inner.planes.learning.traffic(),
             replication: self.inner.planes.replication.traffic(),
             liveness: self.inner.planes.liveness_count(),

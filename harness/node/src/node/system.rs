@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use external::{Host, Peer, Setup, Tuning};
-use replication::net::transport::Traffic;
 use schema::rows::DATAGRAM_HEADER_BYTES;
+use transport::Traffic;
 
 use crate::control::{Start, Status};
 use crate::meter;

@@ -6,19 +6,19 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use replication::net::transport::{Frame, Refusal};
-use replication::store::config::{Config, Opening};
-use replication::store::members::{Answer, Request};
+use replication::backend::{Options, Rules};
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::HeldCheckpoint;
+use replication::config::{CommonOptions, Conditions, Config, Description};
+use replication::protocol::members::{Answer, Request};
+use replication::protocol::{Context, Membership, Opening, Protocol, Quorum, QuorumRule};
 use replication::store::refill::Refill;
-use replication::store::settings::{
-    CommonOptions, Conditions, Description, Membership, Quorum, QuorumRule, Rules,
-};
 use replication::{
-    Checkpoint, Context, Epoch, Guarantee, Guarantees, HeldCheckpoint, NodeId, Options, PinnedBlob, Protocol,
-    Query, Receipt, Record, Status, StoreError,
+    Checkpoint, Epoch, Guarantee, Guarantees, NodeId, Query, Receipt, Record, Status, StoreError,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use transport::{Frame, Refusal};
 
 use super::Simulation;
 

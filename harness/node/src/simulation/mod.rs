@@ -18,20 +18,20 @@ mod scheduler;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use replication::MAX_PARAMETER_BYTES;
-use replication::blobs::storage::SimulatedDisk;
-use replication::net::liveness::SimulatedLiveness;
-use replication::net::transport::IdleTimeouts;
-use replication::net::transport::channel::{ChannelNetwork, NodeFaults};
-use replication::net::transport::identity::Plane;
+use parking_lot::{Mutex, MutexGuard};
+use replication::backend::falsify;
+use replication::checkpoint::MAX_PARAMETER_BYTES;
 use replication::node::Planes;
-use replication::store::byzantine::falsify;
 use replication::{AnyStore, NodeId};
 use schema::exit::Usage;
 use schema::plan::Plan;
+use storage::SimulatedDisk;
+use transport::channel::{ChannelNetwork, NodeFaults};
+use transport::identity::Plane;
+use transport::liveness::SimulatedLiveness;
 use workloads::federated::{PooledModels, SizedLearner};
 
 use self::oracle::Oracle;
@@ -78,7 +78,7 @@ impl Simulation {
         let most = needs.max_body_bytes;
         let nodes = plan.members.len() as u64;
         let [of_learning, of_replication] = [Plane::Learning, Plane::Replication]
-            .map(|plane| IdleTimeouts::of(plane, needs, &plan.backend, nodes));
+            .map(|plane| needs.idle_timeouts(plane, &plan.backend, nodes));
         let learning =
             ChannelNetwork::with_limits(seed, spec, initial_members, of_learning.idle_timeout, most);
         let replication =
@@ -133,7 +133,7 @@ impl Simulation {
     }
 
     fn joined(&self) -> MutexGuard<'_, BTreeMap<NodeId, Planes>> {
-        self.joined.lock().unwrap_or_else(PoisonError::into_inner)
+        self.joined.lock()
     }
 
     /// Replaces the traffic in `status` with what `node` has counted until now, if it is running.
@@ -160,7 +160,7 @@ impl Simulation {
     }
 
     fn oracle(&self) -> MutexGuard<'_, Oracle> {
-        self.oracle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.oracle.lock()
     }
 
     /// Registers a node's store, so that its tasks can be stopped when the node crashes.
@@ -169,23 +169,18 @@ impl Simulation {
     }
 
     fn stores(&self) -> MutexGuard<'_, BTreeMap<NodeId, AnyStore>> {
-        self.stores.lock().unwrap_or_else(PoisonError::into_inner)
+        self.stores.lock()
     }
 
     /// Returns the disk of `node`, which survives restarts.
     pub fn disk(&self, node: NodeId) -> SimulatedDisk {
-        self.disks.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
+        self.disks.lock().entry(node).or_default().clone()
     }
 
     /// Returns the bytes that all nodes have written to their disks.
     #[must_use]
     pub fn written_bytes(&self) -> u64 {
-        self.disks
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .values()
-            .map(SimulatedDisk::written_bytes)
-            .sum()
+        self.disks.lock().values().map(SimulatedDisk::written_bytes).sum()
     }
 
     /// Crashes `node`: its unsynced writes are lost, it sends nothing more, and its peers notice the silence.

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::acknowledged::Acknowledged;
-use replication::{Blob, Checkpoint, DEFAULT_RETAINED, Digest, Epoch, NodeId, Query, Record, StoreError};
+use replication::checkpoint::DEFAULT_RETAINED;
+use replication::protocol::Acknowledged;
+use replication::{Blob, Checkpoint, Digest, Epoch, NodeId, Query, Record, StoreError};
 use tokio::sync::watch;
 
 /// Holds every checkpoint, and learns of every fault at once.

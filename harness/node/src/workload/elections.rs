@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use replication::net::transport::Transport;
 use replication::{AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Phase, Slot};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use transport::Transport;
 
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Lifecycle, NodeEvent, Start};

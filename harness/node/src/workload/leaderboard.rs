@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use http_server::{Listener, REQUEST_TIMEOUT};
-use replication::net::transport::Transport;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+use transport::Transport;
 use workloads::keyvalue::Server;
 use workloads::leaderboard::{VoteService, router};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Not;
 
-use replication::store::backend::backends;
+use replication::backend::backends;
 use serde::{Deserialize, Serialize};
 
 use super::headline::{Headline, Metric, PLACEHOLDER, Question};

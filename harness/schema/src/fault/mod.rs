@@ -29,8 +29,8 @@ use std::time::Duration;
 pub use change::Change;
 pub use cut::CutLinks;
 use replication::NodeId;
-use replication::support::duration::parse_duration_up_to;
 use serde::{Deserialize, Serialize};
+use support::duration::parse_duration_up_to;
 
 use crate::units::{Bare, exact_ms, nanoseconds, parse_duration};
 

@@ -9,7 +9,8 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::listing::Listing;
 use super::{InventoryError, error};
@@ -34,7 +35,7 @@ const ERRORS: [&str; 2] = ["ERROR! ", "[ERROR]: "];
 /// because an experiment needs the inventory for every trial.
 pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, InventoryError> {
     static KNOWN: Mutex<BTreeMap<PathBuf, Listing>> = Mutex::new(BTreeMap::new());
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     if let Some(listing) = known.get(path) {
         return Ok(Some(listing.clone()));
     }

@@ -36,9 +36,9 @@ use std::time::Duration;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use replication::net::transport::quic::impair::Impairment;
-use replication::net::transport::route::Trace;
 use serde::{Deserialize, Serialize};
+use transport::quic::impair::Impairment;
+use transport::route::Trace;
 
 pub use self::kind::LinkKind;
 pub use self::topology::{Hop, RadioLink, Shape, Topology, neighbours, parse as parse_topology};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use replication::net::transport::route::Trace;
+use transport::route::Trace;
 
 use super::read_input;
 use crate::exit::Usage;

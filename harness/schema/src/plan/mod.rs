@@ -18,8 +18,9 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use external::{External, System};
 pub use places::Places;
-use replication::store::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
-use replication::{Exchange, NodeId, Settings};
+use replication::config::{Description, Exchange, StorageMedium};
+use replication::protocol::{Membership, QuorumRule, Shortfall};
+use replication::{NodeId, Settings};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
 use workload::kv::KvPlan;
@@ -414,7 +415,7 @@ pub fn workers_of(nodes: u64, aggregator_trains: bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use protocols::{Local, Memory, Raft};
-    use replication::store::settings::majority_of;
+    use replication::protocol::majority_of;
 
     use super::*;
     use crate::example::{job, plan};

@@ -1,6 +1,6 @@
 //! Validates a trial whose store is an external system. No I/O.
 
-use replication::support::options::word;
+use support::options::word;
 use workloads::federated::{Policy, Profile};
 
 use super::{Durability, PlacementKind, Trial, WorkloadPlan};

@@ -3,7 +3,7 @@
 //!
 //! [`validate`]: super::validate
 
-use replication::store::settings::StorageMedium;
+use replication::config::StorageMedium;
 
 use super::{CaptureMode, Durability, PlacementKind, Trial, WorkloadPlan, workers_of};
 use crate::exit::Usage;
@@ -289,7 +289,7 @@ impl Trial {
 mod tests {
     use protocols::gossip::Thousandths;
     use protocols::{Gossip, Memory};
-    use replication::Payload;
+    use replication::config::Payload;
 
     use super::super::Plan;
     use super::*;

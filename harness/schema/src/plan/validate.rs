@@ -206,7 +206,7 @@ mod tests {
 
     use protocols::gossip::Thousandths;
     use protocols::{Gossip, RaftSubset};
-    use replication::Payload;
+    use replication::config::Payload;
     use workloads::federated::{Partition, Policy};
 
     use super::*;
@@ -227,7 +227,7 @@ mod tests {
             "{message}"
         );
         assert!(
-            refused(|plan| plan.backend.common.election_timeout_hi_ns = 1_000_000_000)
+            refused(|plan| plan.backend.common.election_timeout.to_ms = 1000)
                 .starts_with("--election-timeout 1000ms-1000ms:")
         );
         assert!(refused(|plan| plan.backend.common.heartbeat_ns = 0).starts_with("--heartbeat 0ms:"));

@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use replication::store::settings::{Description, StorageMedium};
-use replication::{Payload, backends};
+use replication::backend::backends;
+use replication::config::{Description, Payload, StorageMedium};
 use schema::exit::Usage;
 use schema::experiment::{Definition, Metric, Options, Store, show_value};
 use schema::link::{self, LinkKind, Topology};
@@ -283,7 +283,7 @@ impl Design<'_> {
                 // The default range is the same for every backend, and Raft acts on the first timeout in it.
                 let common = trial.plan.backend.common;
                 let first_ns =
-                    first_timeout_ns(common.election_timeout_lo_ns, common.election_timeout_hi_ns, nodes);
+                    first_timeout_ns(common.election_timeout.lo_ns(), common.election_timeout.hi_ns(), nodes);
                 let detection_ms = (first_ns / NS_PER_MS).next_multiple_of(10);
                 store.options.insert("detection-time".into(), format!("{detection_ms}ms").into());
                 store.options.extend(can_all_adapt.then(|| ("adaptive-timeout".into(), true.into())));

@@ -9,7 +9,6 @@
 
 mod election;
 #[cfg(feature = "fuzz")]
-#[doc(hidden)]
 pub mod fuzz;
 mod node;
 mod protocol;
@@ -22,8 +21,9 @@ mod view;
 use std::sync::Arc;
 
 use replication::prelude::*;
-use replication::store::settings::{exact_ms, majority_of};
+use replication::protocol::majority_of;
 use serde::{Deserialize, Serialize};
+use support::duration::exact_ms;
 
 /// A heartbeat takes several rounds of gossip to reach every node, so a timeout must last this many.
 const MIN_ROUNDS_PER_TIMEOUT: u64 = 4;
@@ -84,7 +84,7 @@ impl Rules for Chitchat {
     }
 
     fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
-        let timeout_ns = node::failure_timeout(common.election_timeout()).as_nanos() as u64;
+        let timeout_ns = node::failure_timeout(common.election_timeout).as_nanos() as u64;
         (timeout_ns, timeout_ns)
     }
 

@@ -1,16 +1,17 @@
 //! One node's state, its requests to peers, and the writes of a leader.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
+use replication::config::ElectionTimeout;
 use replication::prelude::*;
-use replication::store::handover::{self, Handover};
-use replication::support::changes::Changes;
-use replication::{CheckpointId, ElectionTimeout, Slot};
+use replication::protocol::handover::{self, Handover};
+use replication::{CheckpointId, Slot};
 use serde::{Deserialize, Serialize};
+use support::changes::Changes;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -105,7 +106,7 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under the lock")
+        self.state.lock()
     }
 
     pub(crate) fn own_epoch(&self) -> Option<Epoch> {

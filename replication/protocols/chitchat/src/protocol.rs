@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use rand::RngExt;
-use replication::Storage;
 use replication::prelude::*;
-use replication::store::handover::{Backend, Handover};
-use replication::store::members::{Answer, Request};
-use replication::support::changes::Changes;
+use replication::protocol::handover::{Backend, Handover};
+use replication::protocol::members::{Answer, Request};
+use storage::Storage;
+use support::changes::Changes;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use replication::prelude::*;
-use replication::store::archive::{CHECKPOINTS, NODE_STATE};
+use replication::protocol::{CHECKPOINTS, NODE_STATE};
 use replication::store::refill::{
     Donors, Seed, all_records, includes_leader, intersects_quorums, node_states,
 };

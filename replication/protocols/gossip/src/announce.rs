@@ -1,10 +1,9 @@
 //! The announcements by which nodes tell each other which checkpoints they hold. An announcement has the id,
 //! digest and size of a checkpoint, but not its bytes.
 
-use replication::checkpoint::{
-    CheckpointId, Digest, Epoch, MAX_CHECKPOINT_BYTES, Metadata, NodeId, Phase, Record, Slot,
-};
+use replication::checkpoint::MAX_CHECKPOINT_BYTES;
 use replication::net::wire;
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Record, Slot};
 use serde::{Deserialize, Serialize};
 
 /// Largest epoch counter accepted from a peer, so that incrementing a counter cannot overflow.

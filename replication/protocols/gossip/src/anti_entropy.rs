@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rand::seq::SliceRandom;
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Class, Frame};
+use replication::NodeId;
 use replication::net::wire;
 use tokio::time::Instant;
+use transport::{Class, Frame};
 
 use super::announce::Announcement;
 use super::catalogue::Learned;

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use replication::Context;
-use replication::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
-use replication::event::Silent;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::checkpoint::DEFAULT_RETAINED;
 use replication::net::wire;
-use replication::store::config::Site;
+use replication::protocol::Context;
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Slot};
 use tokio::runtime::Runtime;
+use transport::channel::{ChannelNetwork, LinkSpec};
 
 use super::Gossip;
 use super::announce::{Announcement, metadata_digest};
@@ -55,12 +54,10 @@ impl Neighbourhood {
         let Ok(runtime) = runtime else { panic!("no runtime") };
         let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
         let gossip = Gossip { write_quorum: nodes as u32 / 2 + 1, suspicion: super::Thousandths(8000) };
-        let config =
-            GossipConfig { options: gossip, common: replication::store::config::Config::example(nodes) };
+        let config = GossipConfig { options: gossip, common: replication::config::Config::example(nodes) };
         let core = runtime.block_on(async {
             let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
-            let site = Site::new(transport, Arc::new(Silent));
-            let context = Context::detached(config.common.clone(), site).expect("no storage, no error");
+            let context = Context::detached(config.common.clone(), transport);
             let recovered = Recovered::read(&config, &context).await;
             let Ok(recovered) = recovered else { panic!("no storage, no error") };
             Arc::new(Core::new(config, context, recovered, 1))

@@ -9,13 +9,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use replication::blobs::transfer::stall_timeout;
-use replication::checkpoint::{Epoch, NodeId, Slot};
-use replication::net::liveness::Follower;
-use replication::net::transport::{Class, Frame};
+use replication::blobs::stall_timeout;
 use replication::net::wire;
-use replication::store::members::Members;
+use replication::protocol::members::Members;
+use replication::{Epoch, NodeId, Slot};
 use tokio::time::Instant;
+use transport::liveness::Follower;
+use transport::{Class, Frame};
 
 use super::announce::Announcement;
 use super::core::{Core, State};

@@ -7,7 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
+use replication::checkpoint::retained_digests;
+use replication::{CheckpointId, Digest, Metadata, NodeId, Record, Slot};
 
 use super::MAX_ANNOUNCED;
 use super::announce::{Announcement, Order, metadata_digest, order};
@@ -272,7 +273,7 @@ impl Catalogue {
 
 #[cfg(test)]
 mod tests {
-    use replication::checkpoint::{Epoch, Phase};
+    use replication::{Epoch, Phase};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use replication::store::config::Config;
-use replication::store::settings::majority_of;
+use replication::config::Config;
+use replication::protocol::majority_of;
 
 use super::Gossip;
 
@@ -31,7 +31,7 @@ impl GossipConfig {
     /// The mean time from a crash until the node is declared dead, in milliseconds.
     #[must_use]
     pub(super) fn effective_timeout_ms(&self) -> u64 {
-        u64::from(self.options.suspicion.0).saturating_mul(self.common.heartbeat_ms) / 1000
+        u64::from(self.options.suspicion.0).saturating_mul(self.common.heartbeat_ms()) / 1000
     }
 
     /// Returns the [replicas that a write needs](replicas_among) among `members` nodes.
@@ -41,7 +41,7 @@ impl GossipConfig {
     }
 
     pub(super) fn interval(&self) -> Duration {
-        Duration::from_millis(self.common.heartbeat_ms)
+        Duration::from_millis(self.common.heartbeat_ms())
     }
 
     pub(super) fn effective_timeout(&self) -> Duration {
@@ -52,7 +52,7 @@ impl GossipConfig {
 impl fmt::Display for GossipConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let replicas = self.options.write_quorum;
-        let interval_ms = self.common.heartbeat_ms;
+        let interval_ms = self.common.heartbeat_ms();
         let of = self.common.nodes.len();
         let after_ms = self.effective_timeout_ms();
         write!(

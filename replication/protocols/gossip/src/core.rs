@@ -3,26 +3,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use replication::blobs::Blobs;
-use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
 use replication::event::{StoreEvent, publish_epoch};
-use replication::net::transport::{Class, Frame, TransportError};
 use replication::net::wire;
-use replication::store::Context;
-use replication::store::archive::Archive;
-use replication::store::members::{Members, Place};
-use replication::store::retained::Retained;
-use replication::support::changes::Changes;
+use replication::protocol::members::{Members, Place};
+use replication::protocol::{Archive, Context, Retained};
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
+use support::changes::Changes;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use transport::{Class, Frame, TransportError};
 
-use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
 use super::catalogue::{Catalogue, Learned};
 use super::config::GossipConfig;
@@ -30,7 +28,7 @@ use super::detector::{Fingerprint, Health, Suspicions};
 use super::election::{Election, Profile};
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse};
 use super::recovery::{Recovered, keep_promises};
-use super::tag;
+use super::{MAX_ANNOUNCED, tag};
 
 /// Limits the background tasks, most of which send one small message. No probe starts while about this many
 /// tasks are running, and other messages are dropped at about twice as many. Dropping them is safe, because
@@ -261,7 +259,7 @@ impl Core {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Runs `task` in the background until the store closes.
@@ -274,14 +272,14 @@ impl Core {
 
     /// The background tasks, without those that have ended.
     fn background(&self) -> MutexGuard<'_, JoinSet<()>> {
-        let mut background = self.background.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut background = self.background.lock();
         while background.try_join_next().is_some() {}
         background
     }
 
     /// Aborts all background tasks.
     pub(super) fn close(&self) {
-        let mut background = self.background.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut background = self.background.lock();
         self.state().closed = true;
         background.abort_all();
         drop(background);

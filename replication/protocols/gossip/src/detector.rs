@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replication::checkpoint::NodeId;
+use replication::NodeId;
 use tokio::time::Instant;
 
 use super::MAX_NODES;

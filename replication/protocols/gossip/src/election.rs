@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-use replication::checkpoint::{Epoch, NodeId};
+use replication::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 

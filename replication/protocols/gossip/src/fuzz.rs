@@ -1,8 +1,8 @@
 //! Exposes the decoders of the gossip backend's messages to the fuzz tests in `tests/fuzz/`.
 
-use replication::checkpoint::{CheckpointId, Epoch, Metadata, NodeId};
-use replication::net::transport::{Frame, Refusal};
 use replication::net::wire::{again, stable};
+use replication::{CheckpointId, Epoch, Metadata, NodeId};
+use transport::{Frame, Refusal};
 
 use super::messages::{
     Ack, Have, LeadershipTransfer, MembersResponse, MembersUpdate, Ping, PromiseRequest, PromiseResponse,

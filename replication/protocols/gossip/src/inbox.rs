@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use replication::checkpoint::{Epoch, NodeId};
-use replication::net::transport::{Frame, Refusal};
 use replication::net::wire;
+use replication::{Epoch, NodeId};
+use transport::{Frame, Refusal};
 
 use super::catalogue::Learned;
 use super::core::Core;

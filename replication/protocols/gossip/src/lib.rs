@@ -12,7 +12,6 @@
 mod announce;
 mod anti_entropy;
 #[cfg(feature = "bench")]
-#[doc(hidden)]
 pub mod bench;
 mod candidate;
 mod catalogue;
@@ -21,7 +20,6 @@ mod core;
 mod detector;
 mod election;
 #[cfg(feature = "fuzz")]
-#[doc(hidden)]
 pub mod fuzz;
 mod inbox;
 mod membership;
@@ -41,21 +39,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
-use replication::error::StoreError;
-use replication::net::liveness::Follower;
-use replication::net::transport::Refusal;
-use replication::net::transport::{Class, Frame, TransportError};
+use replication::checkpoint::HeldCheckpoint;
+use replication::config::{Config, ConfigError};
 use replication::net::wire;
-use replication::store::config::Config;
-use replication::store::config::ConfigError;
-use replication::store::members::{Answer, Progress, Request};
-use replication::store::{Context, Protocol, Status};
-use replication::store::{Guarantee, Guarantees, Receipt};
+use replication::protocol::members::{Answer, Progress, Request};
+use replication::protocol::{Context, Protocol};
+use replication::{
+    Checkpoint, CheckpointId, Epoch, Guarantee, Guarantees, NodeId, Query, Receipt, Record, Slot, Status,
+    StoreError,
+};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use transport::liveness::Follower;
+use transport::{Class, Frame, Refusal, TransportError};
 
 use self::announce::Announcement;
 use self::config::GossipConfig;

@@ -30,12 +30,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use replication::checkpoint::{Epoch, NodeId, Slot};
 use replication::event::StoreEvent;
-use replication::net::transport::{Class, Frame, Refusal};
 use replication::net::wire;
-use replication::store::members::{Answer, Members, Place, Request, Step, step};
+use replication::protocol::members::{Answer, Members, Place, Request, Step, step};
+use replication::{Epoch, NodeId, Slot};
 use tokio::time::Instant;
+use transport::{Class, Frame, Refusal};
 
 use super::announce::Announcement;
 use super::catalogue::Learned;
@@ -86,7 +86,7 @@ impl State {
 
     /// Returns whether a joining node is nearly up to date: its newest global checkpoint, `holds`, is still
     /// retained on this node, or this node has no global checkpoint.
-    fn is_nearly_up_to_date(&self, holds: Option<replication::checkpoint::CheckpointId>) -> bool {
+    fn is_nearly_up_to_date(&self, holds: Option<replication::CheckpointId>) -> bool {
         let retained = self.catalogue.newest_first(Slot::Global);
         let mut held = retained.filter(|entry| entry.held).map(|entry| entry.announced.id).peekable();
         held.peek().is_none() || held.any(|id| Some(id) == holds)
@@ -130,7 +130,7 @@ impl Core {
         let too_many = || Refusal(format!("it holds more than {MAX_REPORTED} checkpoints"));
         let holds = if with_holdings { self.holds().ok_or_else(too_many)? } else { Vec::new() };
         let members = self.state().members.place();
-        let refusal = |error: replication::blobs::storage::StorageError| Refusal(error.to_string());
+        let refusal = |error: storage::StorageError| Refusal(error.to_string());
         self.archive.flush_state().await.map_err(refusal)?;
         if with_holdings {
             self.archive.flush().await.map_err(refusal)?;

@@ -1,9 +1,9 @@
 //! The messages of the protocol. Each is encoded as the head of a frame.
 
-use replication::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId};
-use replication::store::members::{Members, Place};
-use replication::support::limit::Limit;
+use replication::protocol::members::{Members, Place};
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId};
 use serde::{Deserialize, Serialize};
+use support::limit::Limit;
 
 use super::announce::{Announcement, Key};
 use super::detector::{Fingerprint, Incarnations};

@@ -19,10 +19,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Class, Frame};
+use replication::NodeId;
 use replication::net::wire;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use transport::{Class, Frame};
 
 use super::core::{Core, MESSAGE_TIMEOUT, State};
 use super::detector::{Health, Incarnations, Suspicions};

@@ -5,10 +5,9 @@ use std::sync::{Arc, OnceLock};
 
 use rand::seq::IndexedRandom;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::{CheckpointId, Metadata, NodeId, Record};
-use replication::error::StoreError;
-use replication::net::transport::{Class, Frame, Refusal};
 use replication::net::wire;
+use replication::{CheckpointId, Metadata, NodeId, Record, StoreError};
+use transport::{Class, Frame, Refusal};
 
 use super::announce::Announcement;
 use super::core::{Core, MESSAGE_TIMEOUT};

@@ -3,12 +3,10 @@
 //!
 //! This module does not use the network, and stores the promises without interpreting them.
 
-use replication::Context;
-use replication::blobs::storage::{Storage, StorageError};
-use replication::checkpoint::NodeId;
-use replication::store::archive::Archive;
-use replication::store::members::{self, Members};
-use replication::store::retained::Retained;
+use replication::NodeId;
+use replication::protocol::members::{self, Members};
+use replication::protocol::{Archive, Context, Retained};
+use storage::{Storage, StorageError};
 
 use super::announce::Announcement;
 use super::catalogue::Catalogue;

@@ -4,12 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use replication::checkpoint::{Digest, NodeId};
-use replication::net::transport::Refusal;
 use replication::net::wire;
-use replication::store::archive::{CHECKPOINTS, NODE_STATE};
+use replication::protocol::{CHECKPOINTS, NODE_STATE, majority_of};
 use replication::store::refill::{Donors, Refill, Seed, all_records, intersects_quorums, node_states};
-use replication::store::settings::majority_of;
+use replication::{Digest, NodeId};
+use transport::Refusal;
 
 use super::config::GossipConfig;
 use super::election::Promises;

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use replication::store::config::{Config, Opening};
-use replication::store::refill::Refill;
-use replication::store::settings::Conditions;
-use replication::store::settings::Flag;
-use replication::store::settings::{
-    CommonOptions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, exact_ms,
-    majority_of,
+use replication::backend::{Options, Rules};
+use replication::config::{CommonOptions, Conditions, Config, Delivery, Description, Flag, InvalidSetting};
+use replication::protocol::{
+    Context, Membership, Opening, Protocol, Quorum, QuorumRule, Replicas, majority_of,
 };
-use replication::{Context, Delivery, Options, Protocol};
+use replication::store::refill::Refill;
 use serde::{Deserialize, Serialize};
+use support::duration::exact_ms;
 
 use super::GossipProtocol;
 use super::config::{GossipConfig, replicas_among};
@@ -23,7 +21,7 @@ const MIN_SUSPICION_MILLI: u32 = 2000;
 /// Returns the default of [`Gossip::suspicion`]: the middle of the election timeout range, in thousandths of the
 /// heartbeat interval. Returns 0 if the interval is zero.
 fn middle_milli(common: &CommonOptions) -> u32 {
-    let doubled = u128::from(common.election_timeout_lo_ns) + u128::from(common.election_timeout_hi_ns);
+    let doubled = u128::from(common.election_timeout.lo_ns()) + u128::from(common.election_timeout.hi_ns());
     let milli = (doubled * 1000).checked_div(2 * u128::from(common.heartbeat_ns)).unwrap_or(0);
     u32::try_from(milli).unwrap_or(u32::MAX)
 }

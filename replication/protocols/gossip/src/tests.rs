@@ -1,11 +1,11 @@
 //! Tests the flushes and fences of one node, whose peers are played by the test.
 
-use replication::blobs::storage::DiskFault;
 use replication::prelude::*;
-use replication::store::members::Members;
+use replication::protocol::members::Members;
 use replication::testkit::conformance::until;
 use replication::testkit::solo::{LOCAL, MOMENT, Solo, assert_waits_for_disk, epoch, frame};
 use replication::{CheckpointId, CheckpointStore as _, Metadata};
+use storage::DiskFault;
 use tokio::time::{sleep, timeout};
 
 use crate::announce::Announcement;

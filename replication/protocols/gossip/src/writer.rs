@@ -4,17 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use replication::acknowledged::may_write;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
-use replication::error::StoreError;
-use replication::net::transport::{Class, Frame};
 use replication::net::wire;
-use replication::store::{Guarantee, Receipt};
+use replication::protocol::may_write;
+use replication::{Checkpoint, CheckpointId, Digest, Epoch, Guarantee, NodeId, Receipt, Slot, StoreError};
+use transport::{Class, Frame};
 
 use super::announce::Announcement;
-use super::core::Core;
-use super::core::State;
+use super::core::{Core, State};
 use super::election::Election;
 use super::messages::{Rumour, RumourResponse};
 use super::tag;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use replication::checkpoint::{Digest, Epoch, NodeId, Record};
-use replication::net::transport::signer::{Signature, Signer};
 use replication::net::wire;
+use replication::{Digest, Epoch, NodeId, Record};
 use serde::{Deserialize, Serialize};
+use transport::signer::{Signature, Signer};
 
 /// The content of a block, without its signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use arc_malachitebft_core_types::NilOrVal;
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
-use replication::checkpoint::Digest;
-use replication::net::transport::Frame;
-use replication::net::transport::signer::Signer;
+use replication::Digest;
 use replication::net::wire;
+use transport::Frame;
+use transport::signer::Signer;
 
 use super::context::{Proposal, Value, Vote};
 use super::message::{CONSENSUS, Message};

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use replication::checkpoint::{Digest, NodeId};
-use replication::net::transport::{Class, Frame};
 use replication::net::wire;
+use replication::{Digest, NodeId};
 use tokio::sync::mpsc;
+use transport::{Class, Frame};
 
 use super::chain::Chain;
 use super::history::Snapshot;

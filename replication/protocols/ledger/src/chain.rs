@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use replication::acknowledged::{Acknowledged, Admission};
-use replication::checkpoint::{Digest, Epoch, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES, NodeId, Record};
-use replication::net::transport::signer::Signer;
+use replication::checkpoint::{MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES};
 use replication::net::wire;
+use replication::protocol::{Acknowledged, Admission};
+use replication::{Digest, Epoch, NodeId, Record};
 use serde::{Deserialize, Serialize};
+use transport::signer::Signer;
 
 use super::block::{Block, Content, signed_bytes};
 use super::context::{Turns, Value};

@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use arc_malachitebft_core_types::{
-    self as core, LinearTimeouts, NilOrVal, Round, SignedExtension, VoteType, VotingPower,
-};
-use replication::checkpoint::{Digest, Epoch, NodeId};
-use replication::net::transport::signer::Signature;
+use arc_malachitebft_core_types as core;
+use arc_malachitebft_core_types::{LinearTimeouts, NilOrVal, Round, SignedExtension, VoteType, VotingPower};
 use replication::net::wire;
+use replication::{Digest, Epoch, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use transport::signer::Signature;
 
 use super::block::Block;
 

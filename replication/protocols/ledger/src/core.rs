@@ -12,8 +12,8 @@ use arc_malachitebft_core_types::{
     CertificateError, NilOrVal, Round, RoundCertificateType, SignedMessage, ThresholdParam, Timeout,
     VoteExtensionPolicy, VoteType,
 };
-use replication::checkpoint::NodeId;
-use replication::net::transport::signer::Signer;
+use replication::NodeId;
+use transport::signer::Signer;
 
 use super::chain::quorum_of;
 use super::context::{Address, Height, Ledger, Turns, Value, Vote};
@@ -264,9 +264,9 @@ fn enough(
 mod tests {
     use std::collections::BTreeSet;
 
-    use replication::acknowledged::Acknowledged;
-    use replication::checkpoint::Digest;
-    use replication::net::transport::identity::KeySet;
+    use replication::Digest;
+    use replication::protocol::Acknowledged;
+    use transport::identity::KeySet;
 
     use super::*;
     use crate::chain::Chain;

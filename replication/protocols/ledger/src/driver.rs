@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use arc_malachitebft_core_consensus::Input;
 use arc_malachitebft_core_types::{Round, Timeout, TimeoutKind};
-use replication::blobs::storage::StorageError;
-use replication::blobs::transfer::provision_timeout;
-use replication::checkpoint::Epoch;
+use replication::Epoch;
+use replication::blobs::provision_timeout;
 use replication::event::StoreEvent;
-use replication::net::liveness::{self, Follower};
+use storage::StorageError;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
+use transport::liveness::{self, Follower};
 
 use super::context::{Ledger, Proposal, Value};
 use super::core::{Action, Core};

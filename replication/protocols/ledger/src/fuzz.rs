@@ -1,8 +1,8 @@
 //! Decoders of the messages of this backend, for `tests/fuzz/`.
 
-use replication::checkpoint::Digest;
-use replication::net::transport::{Frame, Refusal};
+use replication::Digest;
 use replication::net::wire::{self, again, stable};
+use transport::{Frame, Refusal};
 
 use super::chain::Chain;
 use super::heartbeat::{Heartbeat, HeartbeatAnswer};

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use replication::checkpoint::{Epoch, NodeId};
-use replication::error::StoreError;
-use replication::net::transport::{Class, Frame, Refusal};
 use replication::net::wire;
+use replication::{Epoch, NodeId, StoreError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior};
+use transport::{Class, Frame, Refusal};
 
 use super::chain::quorum_of;
 use super::message::HEARTBEAT;

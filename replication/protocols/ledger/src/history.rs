@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use replication::checkpoint::Digest;
+use replication::Digest;
 use replication::net::wire;
-use replication::support::limit::Limit;
 use serde::{Deserialize, Serialize};
+use support::limit::Limit;
 
 use super::chain::Chain;
 use super::message::Certified;

@@ -15,11 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use replication::acknowledged::Acknowledged;
-use replication::blobs::storage::{Batch, Storage, StorageError};
-use replication::checkpoint::{Epoch, NodeId, Slot};
-use replication::store::archive::{CHECKPOINTS, NODE_STATE};
-use replication::store::records::RecordTable;
+use replication::protocol::records::RecordTable;
+use replication::protocol::{Acknowledged, CHECKPOINTS, NODE_STATE};
+use replication::{Epoch, NodeId, Slot};
+use storage::{Batch, Storage, StorageError};
 
 use super::chain::{Chain, Position};
 use super::history::{History, Snapshot};

@@ -33,7 +33,6 @@ mod context;
 mod core;
 mod driver;
 #[cfg(feature = "fuzz")]
-#[doc(hidden)]
 pub mod fuzz;
 mod heartbeat;
 mod history;
@@ -49,24 +48,24 @@ mod tests;
 mod writing;
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::acknowledged::Query;
+use parking_lot::Mutex;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Checkpoint, Epoch, HeldCheckpoint, NodeId, Record, Slot};
-use replication::error::StoreError;
-use replication::net::liveness::Follower;
-use replication::net::transport::Frame;
-use replication::net::transport::Refusal;
-use replication::store::config::ConfigError;
-use replication::store::members::{Answer, Progress, Request};
-use replication::store::{Confirmation, Guarantees, Receipt};
-use replication::store::{Context, Protocol, Status};
+use replication::checkpoint::HeldCheckpoint;
+use replication::config::ConfigError;
+use replication::protocol::members::{Answer, Progress, Request};
+use replication::protocol::{Context, Protocol};
+use replication::{
+    Checkpoint, Confirmation, Epoch, Guarantees, NodeId, Query, Receipt, Record, Slot, Status, StoreError,
+};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
+use transport::liveness::Follower;
+use transport::{Frame, Refusal};
 
 use self::chain::quorum_of;
 use self::core::Core;

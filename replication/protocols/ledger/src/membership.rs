@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use replication::checkpoint::{Epoch, NodeId, Slot};
-use replication::store::members::{Answer, Members, Request, Step, step};
+use replication::protocol::members::{Answer, Members, Request, Step, step};
+use replication::{Epoch, NodeId, Slot};
 
 use super::chain::{LEAST_MEMBERS, quorum_of};
 use super::node::Node;

@@ -5,9 +5,9 @@ use arc_malachitebft_core_types::{
     NilOrVal, PolkaCertificate, PolkaSignature, Round, RoundCertificate, RoundCertificateType,
     RoundSignature, SignedMessage, Timeout, Validity, ValueOrigin, VoteType,
 };
-use replication::checkpoint::{Digest, NodeId};
-use replication::net::transport::signer::{Signature, Signer};
+use replication::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
+use transport::signer::{Signature, Signer};
 
 use super::chain::quorum_of;
 use super::context::{Address, Height, Ledger, Proposal, Turns, Value, Vote};

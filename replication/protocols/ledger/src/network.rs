@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Frame, Refusal};
+use replication::NodeId;
 use replication::net::wire;
+use transport::{Frame, Refusal};
 
 use super::message::{BLOCKS, CONSENSUS, HEARTBEAT, Message, SNAPSHOT};
 use super::node::{Event, Node};

@@ -1,22 +1,21 @@
 //! The state that a member's tasks share, and its updates for decided blocks, epochs and pending writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_malachitebft_core_types::Round;
-use replication::acknowledged::Admission;
+use parking_lot::{Mutex, MutexGuard};
 use replication::blobs::{Attempt, PinnedBlob};
-use replication::checkpoint::{Epoch, NodeId, Record};
-use replication::error::StoreError;
 use replication::event::{StoreEvent, publish_epoch};
-use replication::net::transport::signer::Signer;
-use replication::net::transport::{Class, Frame, TransportError};
 use replication::net::wire;
-use replication::store::Context;
+use replication::protocol::{Admission, Context};
+use replication::{Epoch, NodeId, Record, StoreError};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
+use transport::signer::Signer;
+use transport::{Class, Frame, TransportError};
 
 use super::block::Content;
 use super::chain::{Chain, fits, quorum_of};
@@ -176,7 +175,7 @@ impl State {
 
 impl Node {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn current(&self) -> Option<Epoch> {

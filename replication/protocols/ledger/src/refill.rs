@@ -9,12 +9,12 @@
 use std::collections::BTreeSet;
 
 use arc_malachitebft_core_types::{NilOrVal, Timeout, VoteType};
-use replication::checkpoint::{Digest, NodeId, Record};
-use replication::net::transport::Refusal;
+use replication::config::Config;
 use replication::net::wire;
-use replication::store::archive::{CHECKPOINTS, NODE_STATE};
-use replication::store::config::Config;
+use replication::protocol::{CHECKPOINTS, NODE_STATE};
 use replication::store::refill::{Donor, Donors, Refill, Seed};
+use replication::{Digest, NodeId, Record};
+use transport::Refusal;
 
 use super::chain::{LEAST_MEMBERS, Position, quorum_of};
 use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY, key};

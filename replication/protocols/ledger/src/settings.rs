@@ -2,14 +2,10 @@
 
 use std::sync::Arc;
 
-use replication::store::backend::Contradict;
-use replication::store::config::{Config, Opening};
+use replication::backend::{Contradict, Options, Rules};
+use replication::config::{CommonOptions, Conditions, Config, Description, InvalidSetting};
+use replication::protocol::{Context, Membership, Opening, Protocol, Quorum, QuorumRule, Replicas};
 use replication::store::refill::Refill;
-use replication::store::settings::Conditions;
-use replication::store::settings::{
-    CommonOptions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules,
-};
-use replication::{Context, Options, Protocol};
 use serde::{Deserialize, Serialize};
 
 use super::chain::{LEAST_MEMBERS, quorum_of};
@@ -65,7 +61,7 @@ impl Rules for Ledger {
     }
 
     fn detection_ns(&self, common: &CommonOptions) -> (u64, u64) {
-        (common.election_timeout_lo_ns, common.election_timeout_lo_ns)
+        (common.election_timeout.lo_ns(), common.election_timeout.lo_ns())
     }
 
     fn describe(&self, common: &CommonOptions) -> String {

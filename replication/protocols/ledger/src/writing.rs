@@ -2,9 +2,7 @@
 //! block.
 
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::Checkpoint;
-use replication::error::StoreError;
-use replication::store::{Guarantee, Receipt};
+use replication::{Checkpoint, Guarantee, Receipt, StoreError};
 use tokio::sync::oneshot;
 
 use super::chain::quorum_of;

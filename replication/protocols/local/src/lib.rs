@@ -7,25 +7,27 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
-use replication::net::transport::{Class, Frame, Refusal};
-use replication::net::wire;
-use replication::store::archive::Archive;
-use replication::store::config::{Config, Opening};
-use replication::store::refill::Refill;
-use replication::store::retained::Retained;
-use replication::store::settings::{
-    CommonOptions, Conditions, Description, Membership, Quorum, QuorumRule, Replicas, Rules, StorageMedium,
+use parking_lot::{Mutex, MutexGuard};
+use replication::backend::{Options, Rules};
+use replication::blobs::PinnedBlob;
+use replication::config::{
+    CommonOptions, Conditions, Config, ConfigError, Description, Payload, StorageMedium,
 };
+use replication::net::wire;
+use replication::protocol::{
+    Archive, Context, Membership, Opening, Protocol, Quorum, QuorumRule, Replicas, Retained,
+};
+use replication::store::refill::Refill;
 use replication::{
-    Checkpoint, ConfigError, Context, Epoch, Guarantee, Guarantees, NodeId, Options, Payload, PinnedBlob,
-    Protocol, Query, Receipt, Record, Status, StoreError,
+    Checkpoint, Epoch, Guarantee, Guarantees, NodeId, Query, Receipt, Record, Status, StoreError,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
+use transport::{Class, Frame, Refusal};
 
 /// The tag of the message with which the aggregator announces its epoch.
 pub const EPOCH: u8 = 54;
@@ -138,7 +140,7 @@ impl LocalProtocol {
     }
 
     fn retained(&self) -> MutexGuard<'_, Retained> {
-        self.retained.lock().unwrap_or_else(PoisonError::into_inner)
+        self.retained.lock()
     }
 
     fn leads(&self) -> bool {

@@ -2,9 +2,9 @@
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry as _;
-use replication::blobs::storage::Storage;
-use replication::checkpoint::Checkpoint;
-use replication::net::transport::{Frame, Refusal};
+use replication::Checkpoint;
+use storage::Storage;
+use transport::{Frame, Refusal};
 
 use super::network::{Append, decode_append, encode_append};
 use super::types::{Command, Entry, LogId, Vote};

@@ -17,13 +17,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::entry::RaftEntry as _;
 use openraft::raft::VoteRequest;
 use openraft::{EmptyNode, EntryPayload, Membership};
-use replication::checkpoint::NodeId;
-use replication::net::timers::Timers;
-use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
-use replication::net::wire;
-use replication::store::suitability::{Resources, ranked};
+use replication::NodeId;
+use replication::config::{Resources, ranked};
+use replication::net::{Timers, wire};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use transport::{Class, Frame, Refusal, Transport, TransportError};
 
 use super::config::Electorate;
 use super::lease::NO_NODE;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-use replication::store::config::{Config, ConfigError};
-use replication::support::limit::Limit;
+use replication::config::{Config, ConfigError};
+use support::limit::Limit;
 
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
 pub(super) const ENTRIES_KEPT: Limit<u64> = Limit::new("entries kept", 4, 1);
@@ -68,7 +68,7 @@ impl RaftConfig {
             // rebuilds it from its peers. Only stores on disk are rebuilt.
             allow_log_reversion: Some(durable),
             // An unreachable node is retried at every heartbeat.
-            backoff: Some(format!("{0}ms {0}ms {0}ms", self.common.heartbeat_ms)),
+            backoff: Some(format!("{0}ms {0}ms {0}ms", self.common.heartbeat_ms())),
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: ENTRIES_KEPT.get(),
             ..Default::default()

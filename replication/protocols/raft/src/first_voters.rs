@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Class, Frame, Refusal};
+use replication::NodeId;
 use replication::net::wire;
-use replication::store::settings::majority_of;
+use replication::protocol::majority_of;
+use transport::{Class, Frame, Refusal};
 
 use super::config::Electorate;
 use super::pledge::{Pledge, Proposal};

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use openraft::raft::{
     SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Frame, Refusal};
+use replication::NodeId;
 use replication::net::wire::{again, stable};
+use transport::{Frame, Refusal};
 
 use super::bootstrap::Report;
 use super::group::Notice;

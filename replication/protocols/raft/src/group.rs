@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{EmptyNode, Membership};
-use replication::checkpoint::{Epoch, NodeId};
+use replication::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 

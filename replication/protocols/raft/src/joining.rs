@@ -21,13 +21,12 @@ use std::time::Duration;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
-use replication::checkpoint::NodeId;
-use replication::error::StoreError;
-use replication::net::transport::{Class, Frame};
 use replication::net::wire;
-use replication::store::members::{Answer, Progress, Request};
-use replication::store::settings::majority_of;
+use replication::protocol::majority_of;
+use replication::protocol::members::{Answer, Progress, Request};
+use replication::{NodeId, StoreError};
 use tokio::time::Instant;
+use transport::{Class, Frame};
 
 use super::bootstrap::{Report, reports};
 use super::config::Electorate;

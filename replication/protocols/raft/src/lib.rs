@@ -23,14 +23,12 @@
 //! rounds and of the transport implementation.
 
 #[cfg(feature = "bench")]
-#[doc(hidden)]
 pub mod bench;
 mod bootstrap;
 mod config;
 mod election;
 mod first_voters;
 #[cfg(feature = "fuzz")]
-#[doc(hidden)]
 pub mod fuzz;
 mod group;
 mod joining;
@@ -56,8 +54,8 @@ mod validate;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -66,26 +64,22 @@ use futures_util::stream::FuturesUnordered;
 use openraft::LinearizerOption;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
-use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
-use replication::error::StoreError;
-use replication::net::liveness::Follower;
-use replication::net::transport::Frame;
-use replication::net::transport::Refusal;
-use replication::store::config::Config;
-use replication::store::config::ConfigError;
-use replication::store::config::Payload;
-use replication::store::members::{Answer, Request};
-use replication::store::survivor::LogEnd;
-use replication::store::{Confirmation, Guarantees, Receipt};
-use replication::store::{Context, Protocol, Status};
-use replication::support::limit::Limit;
+use replication::checkpoint::HeldCheckpoint;
+use replication::config::{Config, ConfigError, Payload};
+use replication::protocol::members::{Answer, Request};
+use replication::protocol::{Context, LogEnd, Protocol};
+use replication::{
+    Checkpoint, CheckpointId, Confirmation, Epoch, Guarantees, NodeId, Query, Receipt, Record, Slot, Status,
+    StoreError,
+};
+use support::limit::Limit;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
+use transport::liveness::Follower;
+use transport::{Frame, Refusal};
 
-use self::config::Electorate;
-use self::config::{ENTRIES_KEPT, RaftConfig};
+use self::config::{ENTRIES_KEPT, Electorate, RaftConfig};
 use self::group::GroupView;
 use self::lease::Lease;
 pub use self::log::LogSize;
@@ -110,7 +104,7 @@ pub struct RaftProtocol {
     log: RaftLog,
     /// The newest checkpoint that a read has returned, for each slot. Later reads never return an older one,
     /// even if a different node answers them.
-    returned: std::sync::Mutex<BTreeMap<Slot, CheckpointId>>,
+    returned: parking_lot::Mutex<BTreeMap<Slot, CheckpointId>>,
     inbox: network::Inbox,
     /// Whether this node has been a voter. From then on it asks for a vote only if it was demoted, not removed.
     has_joined: AtomicBool,
@@ -160,7 +154,7 @@ impl RaftProtocol {
             aggregator: aggregator.clone(),
             transport: transport.clone(),
             timers: timers.clone(),
-            heartbeat_interval: Duration::from_millis(config.common.heartbeat_ms),
+            heartbeat_interval: Duration::from_millis(config.common.heartbeat_ms()),
             reply_timeout: config.lease(),
             log: log.clone(),
             machine: machine.clone(),
@@ -182,7 +176,7 @@ impl RaftProtocol {
             group: GroupView::new(raft.clone()),
             acceptor,
             changing: Mutex::default(),
-            retiring: std::sync::Mutex::default(),
+            retiring: parking_lot::Mutex::default(),
             voters_stay: tokio::sync::RwLock::default(),
         });
         let lease = Arc::new(Lease::new(raft.clone()));
@@ -287,7 +281,7 @@ impl RaftProtocol {
     }
 
     fn newest_returned(&self, slot: Slot) -> Option<CheckpointId> {
-        self.returned.lock().unwrap_or_else(PoisonError::into_inner).get(&slot).copied()
+        self.returned.lock().get(&slot).copied()
     }
 
     async fn with_bytes(&self, record: Option<Record>) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
@@ -322,7 +316,7 @@ impl Protocol for RaftProtocol {
         let Query::Newest(slot) = query else { return self.read_anywhere(query).await };
         let newest = self.read_anywhere(query).await?;
         if let Some(id) = newest.as_ref().map(Checkpoint::id) {
-            let mut returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut returned = self.returned.lock();
             let before = returned.entry(slot).or_insert(id);
             *before = id.max(*before);
         }

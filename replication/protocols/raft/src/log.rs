@@ -14,15 +14,16 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EmptyNode, EntryPayload, LogState, Membership, OptionalSend, RaftLogReader};
-use replication::blobs::storage::{Batch, Storage, StorageError};
+use parking_lot::{Mutex, MutexGuard};
+use replication::Blob;
 use replication::blobs::{Blobs, PinnedBlob};
-use replication::checkpoint::Blob;
-use replication::support::limit::Limit;
+use storage::{Batch, Storage, StorageError};
+use support::limit::Limit;
 
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
@@ -137,7 +138,7 @@ impl RaftLog {
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
-        self.content.lock().unwrap_or_else(PoisonError::into_inner)
+        self.content.lock()
     }
 
     fn storage(&self) -> Option<&Storage> {
@@ -329,8 +330,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
 
 #[cfg(test)]
 mod tests {
-    use replication::blobs::storage::SimulatedDisk;
-    use replication::checkpoint::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
+    use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
+    use storage::SimulatedDisk;
 
     use super::super::types::Command;
     use super::*;

@@ -8,23 +8,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use replication::acknowledged::{Acknowledged, Admission};
+use parking_lot::{Mutex, MutexGuard};
 use replication::blobs::Blobs;
-use replication::blobs::storage::{Batch, Storage, StorageError};
-use replication::checkpoint::{Blob, CheckpointId, MAX_CHUNK_BYTES, Record, Slot};
+use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::event::{Observer, StoreEvent};
-use replication::store::records::RecordTable;
-use replication::support::limit::Limit;
+use replication::protocol::records::RecordTable;
+use replication::protocol::{Acknowledged, Admission};
+use replication::{Blob, CheckpointId, Record, Slot};
+use storage::{Batch, Storage, StorageError};
+use support::limit::Limit;
 use tokio::sync::mpsc;
 
 use super::types::{Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// Database table of the acknowledged checkpoints' [records](replication::store::records).
+/// Database table of the acknowledged checkpoints' [records](replication::protocol::records).
 pub(super) const CHECKPOINTS: &str = "raft_ledger";
 /// Database table with a single row, which holds the position of the last applied entry and the membership at
 /// that position.
@@ -138,7 +140,7 @@ impl Machine {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Index of the last log entry in the newest snapshot.
@@ -331,8 +333,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
 #[cfg(test)]
 mod tests {
     use openraft::testing::log::{StoreBuilder, Suite};
-    use replication::blobs::storage::SimulatedDisk;
-    use replication::{DEFAULT_RETAINED, Silent};
+    use replication::checkpoint::DEFAULT_RETAINED;
+    use replication::event::Silent;
+    use storage::SimulatedDisk;
 
     use super::super::log::RaftLog;
     use super::*;

@@ -14,11 +14,11 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::{ChangeMembers, EmptyNode};
-use replication::checkpoint::NodeId;
+use replication::NodeId;
+use replication::config::ranked;
 use replication::event::StoreEvent;
+use replication::protocol::majority_of;
 use replication::store::VoterChange;
-use replication::store::settings::majority_of;
-use replication::store::suitability::ranked;
 use tokio::time::Instant;
 
 use super::bootstrap::reports;
@@ -90,7 +90,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     let mut metrics = manager.proposer.raft.server_metrics();
     loop {
         // Report during the pause too. A job can begin within it, and only the first leader reports the initial voters.
-        let pause = Duration::from_millis(manager.proposer.config.common.heartbeat_ms);
+        let pause = Duration::from_millis(manager.proposer.config.common.heartbeat_ms());
         if tokio::time::timeout(pause, manager.report_until_stopped()).await.is_ok() {
             return;
         }

@@ -22,20 +22,18 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, EntryPayload, Membership, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use replication::acknowledged::Acknowledged;
-use replication::blobs::transfer::frame_timeout;
-use replication::checkpoint::{
-    Blob, Digest, Epoch, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, Manifest, NodeId, Record,
-};
-use replication::net::timers::Timers;
-use replication::net::transport::{Class, Frame, Refusal, Transport, TransportError};
-use replication::net::wire;
-use replication::support::limit::Limit;
+use replication::blobs::frame_timeout;
+use replication::checkpoint::{MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, Manifest};
+use replication::net::{Timers, wire};
+use replication::protocol::Acknowledged;
+use replication::{Blob, Digest, Epoch, NodeId, Record};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use support::limit::Limit;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use transport::{Class, Frame, Refusal, Transport, TransportError};
 
 use super::config::{ENTRIES_KEPT, Electorate};
 use super::group::Notice;
@@ -43,9 +41,8 @@ use super::lease::Lease;
 use super::log::{RaftLog, inline};
 use super::machine::{Image, Machine, RaftSnapshot};
 use super::proposer::Proposer;
-use super::tag;
 use super::types::{AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote};
-use super::validate;
+use super::{tag, validate};
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -581,8 +578,7 @@ mod tests {
     use openraft::entry::RaftEntry as _;
     use openraft::vote::RaftLeaderId as _;
     use proptest::prelude::*;
-    use replication::Checkpoint;
-    use replication::checkpoint::{CheckpointId, Epoch, Metadata, Phase, Slot};
+    use replication::{Checkpoint, CheckpointId, Epoch, Metadata, Phase, Slot};
 
     use super::super::types::{Command, LogId};
     use super::*;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::checkpoint::NodeId;
-use replication::net::transport::{Class, Frame};
+use replication::NodeId;
 use replication::net::wire;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use transport::{Class, Frame};
 
 use super::proposer::Proposer;
 use super::tag;
@@ -21,7 +21,7 @@ const REPEATED_AFTER_HEARTBEATS: u64 = 10;
 /// the Raft state has changed.
 pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
     let heartbeat = proposer.context.heartbeat();
-    let again = Duration::from_millis(proposer.config.common.heartbeat_ms * REPEATED_AFTER_HEARTBEATS);
+    let again = Duration::from_millis(proposer.config.common.heartbeat_ms() * REPEATED_AFTER_HEARTBEATS);
     let mut last = None;
     let mut repeat_at = Instant::now();
     let mut notified = BTreeSet::new();

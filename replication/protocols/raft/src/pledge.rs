@@ -1,10 +1,9 @@
 //! What one node remembers of the agreement on the [first voters](super::first_voters).
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-use replication::blobs::storage::{Batch, Storage, StorageError};
-use replication::checkpoint::NodeId;
+use parking_lot::{Mutex, MutexGuard};
+use replication::NodeId;
 use serde::{Deserialize, Serialize};
+use storage::{Batch, Storage, StorageError};
 
 use super::log::STATE;
 
@@ -65,7 +64,7 @@ impl Acceptor {
     }
 
     pub(super) fn pledge(&self) -> MutexGuard<'_, Pledge> {
-        self.pledge.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pledge.lock()
     }
 
     /// Returns the pledge after `proposal`, once it is on disk.

@@ -2,18 +2,17 @@
 //! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use parking_lot::{Mutex, MutexGuard};
 use replication::blobs::{Attempt, PinnedBlob};
-use replication::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId, Record};
-use replication::error::StoreError;
-use replication::store::Context;
-use replication::store::config::Payload;
-use replication::store::{Guarantee, Receipt};
+use replication::checkpoint::MAX_PARAMETER_BYTES;
+use replication::config::Payload;
+use replication::protocol::Context;
+use replication::{Checkpoint, Epoch, Guarantee, NodeId, Receipt, Record, StoreError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -72,7 +71,7 @@ impl Proposer {
     }
 
     pub(super) fn retiring(&self) -> MutexGuard<'_, BTreeMap<NodeId, Retirement>> {
-        self.retiring.lock().unwrap_or_else(PoisonError::into_inner)
+        self.retiring.lock()
     }
 
     /// On the leader, returns when each member last answered a heartbeat.
@@ -219,7 +218,7 @@ impl Proposer {
                     if refused.reason != ForwardReason::NotLeader =>
                 {
                     attempt.iter_mut().for_each(|attempt| attempt.is_proposed = false);
-                    tokio::time::sleep(Duration::from_millis(self.config.common.heartbeat_ms.div_ceil(4)))
+                    tokio::time::sleep(Duration::from_millis(self.config.common.heartbeat_ms().div_ceil(4)))
                         .await;
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {

@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use openraft::{EmptyNode, EntryPayload, Membership, RaftLogReader};
-use replication::acknowledged::Admission;
 use replication::blobs::Blobs;
-use replication::blobs::storage::{Batch, Storage, StorageError};
-use replication::checkpoint::{DEFAULT_RETAINED, NodeId, Record};
+use replication::checkpoint::DEFAULT_RETAINED;
 use replication::event::Silent;
-use replication::store::records;
-use replication::store::records::Slots;
+use replication::protocol::records::{self, Slots};
+use replication::protocol::{Admission, LogEnd};
 use replication::store::refill::Salvaged;
-use replication::store::survivor::{LogEnd, LogState, Survivor};
+use replication::store::{LogState, Survivor};
+use replication::{NodeId, Record};
+use storage::{Batch, Storage, StorageError};
 use tokio::sync::mpsc;
 
 use super::group::configurations;

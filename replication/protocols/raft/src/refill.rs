@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 
 use openraft::EntryPayload;
-use replication::checkpoint::{Digest, NodeId};
-use replication::net::transport::Refusal;
 use replication::net::wire;
+use replication::protocol::majority_of;
 use replication::store::refill::{Donor, Donors, Refill, Seed, intersects_quorums};
-use replication::store::settings::majority_of;
+use replication::{Digest, NodeId};
+use transport::Refusal;
 
 use super::config::{Electorate, RaftConfig};
 use super::group::configurations;

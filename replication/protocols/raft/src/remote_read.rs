@@ -4,13 +4,11 @@
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use replication::acknowledged::Query;
 use replication::blobs::PinnedBlob;
-use replication::checkpoint::{Checkpoint, CheckpointId, NodeId, Record};
-use replication::error::StoreError;
-use replication::net::transport::{Frame, Refusal};
 use replication::net::wire;
-use replication::store::Context;
+use replication::protocol::Context;
+use replication::{Checkpoint, CheckpointId, NodeId, Query, Record, StoreError};
+use transport::{Frame, Refusal};
 
 use super::proposer::Proposer;
 
@@ -86,7 +84,7 @@ impl Proposer {
 
 #[cfg(test)]
 mod tests {
-    use replication::checkpoint::{Epoch, Phase, Slot};
+    use replication::{Epoch, Phase, Slot};
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use replication::blobs::Blobs;
-use replication::blobs::storage::{Storage, StorageError};
-use replication::checkpoint::{NodeId, Record};
 use replication::event::Observer;
+use replication::{NodeId, Record};
+use storage::{Storage, StorageError};
 use tokio::sync::mpsc;
 
 use super::config::{Electorate, RaftConfig};

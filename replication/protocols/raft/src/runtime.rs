@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime as Tokio;
-use replication::support::supervisor::Supervisor;
+use support::supervisor::Supervisor;
 
 #[derive(Debug)]
 pub(crate) struct Supervised(Tokio);

@@ -2,17 +2,14 @@
 
 use std::sync::Arc;
 
-use replication::checkpoint::NodeId;
-use replication::store::config::Payload;
-use replication::store::config::{Config, Opening};
-use replication::store::refill::Refill;
-use replication::store::settings::Flag;
-use replication::store::settings::{
-    CommonOptions, Conditions, Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules,
-    majority_of,
+use replication::NodeId;
+use replication::backend::{Options, Rules};
+use replication::config::{CommonOptions, Conditions, Config, Description, Flag, InvalidSetting, Payload};
+use replication::protocol::{
+    Context, Membership, Opening, Protocol, Quorum, QuorumRule, Replicas, majority_of,
 };
-use replication::store::survivor::ReadLog;
-use replication::{Context, Options, Protocol};
+use replication::store::ReadLog;
+use replication::store::refill::Refill;
 use serde::{Deserialize, Serialize};
 
 use super::config::{Electorate, RaftConfig};

@@ -6,12 +6,13 @@ use openraft::entry::RaftEntry as _;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::storage::RaftStateMachine as _;
 use openraft::{ChangeMembers, EmptyNode, EntryPayload, Membership};
-use replication::blobs::storage::SimulatedDisk;
+use replication::checkpoint::MAX_CHUNK_BYTES;
 use replication::prelude::*;
 use replication::store::refill::{Donor, Donors, Seed};
 use replication::testkit::conformance::{parameters, until};
 use replication::testkit::solo::{LOCAL, MOMENT, Solo, assert_waits_for_disk, epoch, frame};
-use replication::{CheckpointId, CheckpointStore as _, CheckpointStoreExt as _, MAX_CHUNK_BYTES, Metadata};
+use replication::{CheckpointId, CheckpointStore as _, CheckpointStoreExt as _, Metadata};
+use storage::SimulatedDisk;
 use tokio::time::timeout;
 
 use crate::bootstrap::Report;

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use openraft::raft::{AppendError, AppendResult};
-use replication::acknowledged::Admission;
-use replication::checkpoint::{Blob, Record};
+use replication::protocol::Admission;
+use replication::{Blob, Record};
 use serde::{Deserialize, Serialize};
 
 use super::runtime::Supervised;

@@ -3,7 +3,7 @@
 
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::{EmptyNode, EntryPayload, Membership};
-use replication::net::transport::Refusal;
+use transport::Refusal;
 
 use super::types::{AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote};
 

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::codec::Encoding;
-use super::locked;
 use crate::checkpoint::Digest;
 
 /// That is 64 MiB of tensors. The peers of a larger blob share its chunks while they are at most that far apart.
@@ -43,7 +43,7 @@ impl Cache {
     /// Returns the chunk `key`. Blocks while this or another thread encodes it.
     pub(super) fn get_or_encode(&self, key: Key, encode: impl FnOnce() -> Encoded) -> Encoded {
         let entry = self.entry(key);
-        let mut encoded = locked(&entry);
+        let mut encoded = entry.lock();
         if encoded.is_none() {
             *encoded = encode();
         }
@@ -51,7 +51,7 @@ impl Cache {
     }
 
     fn entry(&self, key: Key) -> Arc<Mutex<Encoded>> {
-        let State { chunks, oldest_first, was_used } = &mut *locked(&self.0);
+        let State { chunks, oldest_first, was_used } = &mut *self.0.lock();
         *was_used = true;
         if !chunks.contains_key(&key) {
             oldest_first.push_back(key);
@@ -66,7 +66,7 @@ impl Cache {
     pub(super) async fn expire(&self) -> Infallible {
         loop {
             tokio::time::sleep(MAX_IDLE).await;
-            let mut state = locked(&self.0);
+            let mut state = self.0.lock();
             if !std::mem::take(&mut state.was_used) {
                 *state = State::default();
             }

@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use storage::{Storage, StorageError};
+use support::NodeId;
+use transport::{Class, Frame, Refusal, Transport};
 
 use super::cache::Cache;
 use super::executor::Transfer;
@@ -21,12 +24,10 @@ use super::options::{Compression, Exchange};
 use super::protocol::{Pull, Subject};
 use super::pull::PullError;
 use super::{Classes, HEDGE_AFTER, Transfers, processing_time};
-use crate::blobs::storage::{Storage, StorageError};
-use crate::blobs::{Blobs, PinnedBlob, offload};
-use crate::checkpoint::{Blob, Digest, NodeId, Slot};
+use crate::blobs::{Blobs, PinnedBlob, threads};
+use crate::checkpoint::{Blob, Digest, Slot};
 use crate::error::StoreError;
 use crate::event::Silent;
-use crate::net::transport::{Class, Frame, Refusal, Transport};
 use crate::net::wire;
 
 const CLASSES: Classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
@@ -105,15 +106,14 @@ impl Courier {
     /// of this node's checkpoint store, so that they share their chunks.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, blobs: Blobs, exchange: Exchange) -> Self {
-        let transfers = Transfers { blobs, ..Transfers::new(transport, CLASSES, Arc::new(Silent), exchange) };
+        let transfers = Transfers::new(transport, blobs, CLASSES, Arc::new(Silent), exchange);
         Self { transfers: Arc::new(transfers), store: None, cache: Cache::default() }
     }
 
     pub(crate) fn beside(store: Arc<Transfers>, slot: Slot, transport: Arc<dyn Transport>) -> Self {
         let transfers = Transfers {
-            blobs: store.blobs.clone(),
             compression: store.compression,
-            ..Transfers::new(transport, CLASSES, Arc::new(Silent), store.exchange)
+            ..Transfers::new(transport, store.blobs.clone(), CLASSES, Arc::new(Silent), store.exchange)
         };
         Self { transfers: Arc::new(transfers), store: Some((store, slot)), cache: Cache::default() }
     }
@@ -129,10 +129,10 @@ impl Courier {
             Err(StorageError::Damaged { .. }) => Storage::set_aside(&file).and_then(|_| Storage::open(&file)),
             opened => opened,
         };
+        let blobs = threads::run(move || Blobs::open(open()?)).await?;
         let transfers = Transfers {
-            blobs: offload(true, move || Blobs::open(open()?)).await?,
             compression: Compression::Auto,
-            ..Transfers::new(transport, CLASSES, Arc::new(Silent), Exchange::Star)
+            ..Transfers::new(transport, blobs, CLASSES, Arc::new(Silent), Exchange::Star)
         };
         Ok(Self { transfers: Arc::new(transfers), store: None, cache: Cache::default() })
     }

@@ -1,4 +1,4 @@
-//! Delivers the bytes of a write to its replicas, in the way that [`Delivery`](crate::Delivery) selects, for every protocol.
+//! Delivers the bytes of a write to its replicas, in the way that [`Delivery`](crate::config::Delivery) selects, for every protocol.
 //!
 //! However the bytes travel, a replica counts only once it has told the writer that it stores them for this
 //! write. The delivery goes on in the background after enough have. A node that learns of the write before it has
@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use support::NodeId;
 use tokio::time::{Instant, sleep, timeout};
+use transport::Frame;
 
 use super::executor::Transfer;
 use super::links::MIN_SAMPLE_BYTES;
@@ -20,16 +22,15 @@ use super::{
     HEDGE_AFTER, PIECE_BYTES, RECHECK_INTERVAL, RETRY_PAUSE, TRANSFER_GRACE, Transfers, stall_timeout,
 };
 use crate::blobs::{PinnedBlob, Sender};
-use crate::checkpoint::{Checkpoint, Digest, MAX_CHUNK_BYTES, NodeId, Record};
+use crate::checkpoint::{Checkpoint, Digest, MAX_CHUNK_BYTES, Record};
 use crate::error::StoreError;
-use crate::net::transport::Frame;
 use crate::net::wire;
 
 /// Added to every deadline, for the jitter of schedulers and disks.
 const SLACK: Duration = Duration::from_millis(20);
 
 impl Transfers {
-    /// See [`Context::deliver`](crate::Context::deliver).
+    /// See [`Context::deliver`](crate::protocol::Context::deliver).
     pub(crate) async fn deliver(
         self: &Arc<Self>,
         checkpoint: &Checkpoint<PinnedBlob>,

@@ -5,27 +5,28 @@ use std::fmt;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
+use support::NodeId;
+use support::changes::Changes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
+use transport::{Class, Frame, TransportError};
 
 use super::links::MIN_SAMPLE_BYTES;
 use super::plan::{Event, Goal, Order, Plan, Task};
 use super::protocol::{Await, Outcome, Subject, Take};
 use super::{
-    HEDGE_AFTER, MAX_PROVISION_TIMEOUT, RECHECK_INTERVAL, RETRY_PAUSE, TRANSFER_GRACE, Transfers, locked,
+    HEDGE_AFTER, MAX_PROVISION_TIMEOUT, RECHECK_INTERVAL, RETRY_PAUSE, TRANSFER_GRACE, Transfers,
     provision_timeout, stall_timeout,
 };
 use crate::blobs::{Claim, PinnedBlob, Sender};
-use crate::checkpoint::NodeId;
-use crate::net::transport::{Class, Frame, TransportError};
 use crate::net::wire;
-use crate::support::changes::Changes;
 
 /// How often a receiver is told to take a blob from its origin, if it keeps failing to.
 const MAX_ATTEMPTS: u32 = 8;
@@ -71,7 +72,7 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn plan(&self) -> MutexGuard<'_, Plan> {
-        locked(&self.plan)
+        self.plan.lock()
     }
 
     /// Waits until the plan meets `condition`, or the transfer has ended.

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use support::NodeId;
 use tokio::time::Instant;
-
-use crate::checkpoint::NodeId;
 
 /// The duration of a smaller copy mostly reflects the round-trip time.
 pub(super) const MIN_SAMPLE_BYTES: u64 = 32 * 1024;

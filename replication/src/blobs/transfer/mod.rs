@@ -35,15 +35,20 @@ mod receive;
 mod shape;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use support::changes::Changes;
+use support::limit::Limit;
+use support::{Epoch, NodeId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
+use transport::{Class, Frame, Transport};
 
 pub use self::courier::{Announcement, BlobRef, Courier};
 use self::executor::Run;
@@ -54,14 +59,11 @@ pub(crate) use self::plan::Others;
 use self::protocol::{Compress, Subject};
 pub(crate) use self::pull::PullError;
 use self::shape::Shape;
-use crate::blobs::{Blobs, PinnedBlob, Root, is_simulated};
-use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record};
+use crate::blobs::{Blobs, PinnedBlob, Root};
+use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::net::timers::Timers;
-use crate::net::transport::{Class, Frame, Transport};
-use crate::support::changes::Changes;
-use crate::support::limit::Limit;
 
 /// How long the transfer of a small blob may make no progress before it fails. Larger blobs get more time.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);
@@ -127,10 +129,6 @@ pub fn stall_timeout(bytes: u64) -> Duration {
 /// size, because the receiver stores the whole request before it replies.
 pub fn frame_timeout(bytes: u64) -> Duration {
     TRANSFER_GRACE + Duration::from_millis(bytes / STORED_BYTES_PER_MS)
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The traffic classes with which the messages of a transfer are sent.
@@ -209,10 +207,9 @@ impl Transfers {
         let classes = Classes { control: Class::Digest, bulk: Class::Blob };
         Self {
             timers,
-            blobs,
             compression,
             makes_promises,
-            ..Self::new(transport, classes, observer, exchange)
+            ..Self::new(transport, blobs, classes, observer, exchange)
         }
     }
 
@@ -232,15 +229,19 @@ impl Transfers {
 
     fn new(
         transport: Arc<dyn Transport>,
+        blobs: Blobs,
         classes: Classes,
         observer: Arc<dyn Observer>,
         exchange: Exchange,
     ) -> Self {
+        if transport.is_simulated() {
+            blobs.simulate();
+        }
         Self {
             timers: Timers::new(transport.clone()),
             transport,
             classes,
-            blobs: Blobs::default(),
+            blobs,
             observer,
             exchange,
             compression: Compression::Off,
@@ -267,12 +268,12 @@ impl Transfers {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
+        self.state.lock()
     }
 
     /// Runs `task` in the background. Returns `None` and drops the task if the transfers are closed.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<AbortHandle> {
-        let mut tasks = locked(&self.tasks);
+        let mut tasks = self.tasks.lock();
         let running = tasks.as_mut()?;
         while running.try_join_next().is_some() {}
         Some(running.spawn(task))
@@ -324,13 +325,13 @@ impl Transfers {
 
     /// Stops all background transfers.
     pub(crate) fn close(&self) {
-        drop(locked(&self.tasks).take());
+        drop(self.tasks.lock().take());
         self.state().leases.clear();
     }
 
     /// Attaches `blob` to a backend's message if it is small and in memory, which saves a round trip. In either
     /// case, the receiver gets the blob by calling [`obtain`](Self::obtain).
-    pub fn attach(frame: Frame, blob: &PinnedBlob) -> Frame {
+    pub(crate) fn attach(frame: Frame, blob: &PinnedBlob) -> Frame {
         match blob.in_memory().filter(|blob| blob.manifest().is_none()) {
             Some(blob) => frame.with_segment(blob.bytes().clone()),
             None => frame,
@@ -343,7 +344,7 @@ impl Transfers {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if the attached bytes do not match the digest, or an error of
-    /// [`Context::fetch`](crate::Context::fetch).
+    /// [`Context::fetch`](crate::protocol::Context::fetch).
     pub async fn obtain(
         &self,
         from: NodeId,
@@ -403,8 +404,11 @@ impl Transfers {
             (Compression::Off, _) | (_, Compress::No) => false,
             (Compression::On, _) | (_, Compress::Yes) => true,
             (Compression::Auto, Compress::IfFaster { link_bytes_per_s }) => {
-                let codec_bytes_per_s =
-                    if is_simulated() { SIMULATED_CODEC_BYTES_PER_S } else { *codec::BYTES_PER_S };
+                let codec_bytes_per_s = if self.transport.is_simulated() {
+                    SIMULATED_CODEC_BYTES_PER_S
+                } else {
+                    *codec::BYTES_PER_S
+                };
                 link_bytes_per_s <= codec_bytes_per_s / MIN_CODEC_LEAD
             }
         }

@@ -59,7 +59,7 @@ impl fmt::Display for Delivery {
     }
 }
 
-/// How a [`Courier`](crate::Courier) sends an application's blob to several nodes.
+/// How a [`Courier`](crate::blobs::Courier) sends an application's blob to several nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exchange {

@@ -17,16 +17,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use support::limit::Limit;
+use support::{Epoch, NodeId};
 use tokio::time::Instant;
+use transport::{Frame, Refusal};
 
 use super::cache::{Cache, Encoded, Key};
 use super::codec::{self, Encoding};
 use super::{MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers};
-use crate::blobs::{Incoming, PinnedBlob, Promise, offload};
-use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId, Slot};
-use crate::net::transport::{Frame, Refusal};
+use crate::blobs::{Incoming, PinnedBlob, Promise};
+use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, Manifest, Slot};
 use crate::net::wire::{self, response};
-use crate::support::limit::Limit;
 
 /// Limit on the total size of the chunks in one message (a piece) before compression, in bytes.
 pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
@@ -394,7 +395,7 @@ impl Transfers {
         let base = piece.base.and_then(|base| self.blobs.get(base));
         let is_raw = piece.parts.iter().all(|(_, encoding, _)| *encoding == Encoding::Raw);
         let is_quick = is_raw && body.len() <= MAX_CHUNK_BYTES;
-        let chunks = offload(!is_quick, move || piece.unpack(&manifest, body, base)).await;
+        let chunks = self.blobs.offload(!is_quick, move || piece.unpack(&manifest, body, base)).await;
         if chunks == Err(BadPiece::Corrupt) {
             self.report_corrupt(from, digest);
         }
@@ -461,7 +462,7 @@ impl Transfers {
             None => Packing::Compressed,
         };
         let pack = move || Piece::pack(&blob, &pull.chunks, &packing, cache.as_ref());
-        let (piece, body) = offload(compresses || self.blobs.is_on_disk(), pack).await;
+        let (piece, body) = self.blobs.offload(compresses || self.blobs.is_on_disk(), pack).await;
         let piece = Piece { delay_us: begun.elapsed().as_micros().try_into().unwrap_or(u32::MAX), ..piece };
         Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
     }

@@ -5,15 +5,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
+use storage::StorageError;
+use support::NodeId;
 use tokio::time::Instant;
+use transport::Frame;
 
 use super::protocol::{BadPiece, Compress, Pull, Pulled, pieces};
 use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time, stall_timeout};
-use crate::blobs::storage::StorageError;
 use crate::blobs::{Incoming, PinnedBlob, Root};
-use crate::checkpoint::{CheckpointId, Digest, NodeId, Record};
+use crate::checkpoint::{CheckpointId, Digest, Record};
 use crate::error::StoreError;
-use crate::net::transport::Frame;
 use crate::net::wire;
 
 /// Upper bounds on what a response needs besides the bytes of its chunks: in all, and for each chunk.
@@ -66,7 +67,7 @@ struct Download {
 }
 
 impl Transfers {
-    /// See [`Context::fetch`](crate::Context::fetch).
+    /// See [`Context::fetch`](crate::protocol::Context::fetch).
     pub(crate) async fn fetch_from_any(
         &self,
         record: &Record,

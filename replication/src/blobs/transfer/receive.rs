@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use storage::StorageError;
+use support::NodeId;
+use transport::{Frame, Refusal, TransportError};
 
 use super::protocol::{OrderHead, Outcome, Pull, Subject, Take, pieces, refusal};
 use super::pull::PullError;
 use super::shape::shares;
 use super::{HEDGE_AFTER, MAX_PROVISION_TIMEOUT, PIECE_BYTES, Transfers, processing_time, stall_timeout};
-use crate::blobs::storage::StorageError;
 use crate::blobs::{Incoming, Intake, Ordered, PinnedBlob, Promise, Root, Sender};
-use crate::checkpoint::{Digest, NodeId};
+use crate::checkpoint::Digest;
 use crate::event::StoreEvent;
-use crate::net::transport::{Frame, Refusal, TransportError};
 use crate::net::wire;
 
 impl Transfers {

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
+use support::NodeId;
+
 use super::{PIECE_BYTES, pull};
-use crate::checkpoint::NodeId;
 
 /// Assumed time that a relay needs to verify and store a piece before it passes the piece on.
 const RELAY_DELAY_S: f64 = 0.003;

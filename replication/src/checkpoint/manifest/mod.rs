@@ -12,12 +12,10 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use storage::MAX_CHUNK_BYTES;
 
 use self::versions::Versions;
 use super::{Digest, MAX_CHECKPOINT_BYTES};
-
-/// Limit on one chunk, in bytes.
-pub const MAX_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Limit on an encoded manifest, in bytes.
 pub(crate) const MAX_MANIFEST_BYTES: usize = 64 * 1024 * 1024;

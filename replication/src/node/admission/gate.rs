@@ -7,27 +7,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use storage::{Batch, Storage, StorageError, WITNESSED};
+use support::changes::Changes;
+use support::supervisor::Supervisor;
+use support::{Epoch, NodeId, encoding};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use transport::signer::Signer;
+use transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
 
 use super::standing::{Cluster, ClusterId, Mark, Report, Standing, Ticket};
 use crate::blobs::FALLBACKS;
-use crate::blobs::storage::{Batch, Storage, StorageError, WITNESSED};
-use crate::checkpoint::{Epoch, NodeId};
 use crate::event::{AdmissionState, Observer, StoreEvent};
-use crate::net::transport::signer::Signer;
-use crate::net::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError, head};
 use crate::net::wire;
-use crate::store::config::Site;
+use crate::protocol::Site;
 use crate::store::refill::{Donor, Refill};
-use crate::support::changes::Changes;
-use crate::support::supervisor::Supervisor;
 
 /// Name of the database table whose only row is this node's [`Standing`]: empty, rolled back or a member.
 const STANDING: &str = "admission";
@@ -128,7 +129,7 @@ impl Gate {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn mark(&self) -> Mark {
@@ -183,7 +184,7 @@ impl Gate {
             cluster: cluster.id,
             mark: state.confirmed.contains(&to).then_some(mark),
         });
-        Frame { head: head::prepend(&stamp, &frame.head), ..frame }
+        Frame { head: encoding::prepend(&stamp, &frame.head), ..frame }
     }
 
     /// Checks the stamp of a message from `peer`, and remembers the progress counter in it for later rollback
@@ -272,8 +273,7 @@ pub(crate) fn next_generation(storage: &Storage, rows: Batch) -> Result<Batch, S
     let old = cluster_of(storage)?.unwrap_or_default();
     // Part of the id is random, so that two nodes that were recovered independently end up in different
     // clusters.
-    let random =
-        crate::net::transport::identity::secret().map_err(|error| storage.damaged(error.to_string()))?;
+    let random = transport::identity::secret().map_err(|error| storage.damaged(error.to_string()))?;
     let id = old.recovered(u32::from_le_bytes(std::array::from_fn(|index| random[index])));
     Ok(standing_row(rows, &Standing::Member(Cluster { id, ..Cluster::default() })))
 }
@@ -422,6 +422,10 @@ impl Transport for Gated {
             .sum()
     }
 
+    fn is_simulated(&self) -> bool {
+        self.gate.transport.is_simulated()
+    }
+
     fn signer(&self) -> Arc<dyn Signer> {
         self.gate.transport.signer()
     }
@@ -437,12 +441,13 @@ impl Transport for Gated {
 
 #[cfg(test)]
 mod tests {
+    use storage::SimulatedDisk;
+    use transport::channel::{ChannelNetwork, LinkSpec};
+
     use super::*;
-    use crate::blobs::storage::SimulatedDisk;
+    use crate::config::Config;
     use crate::event::Silent;
-    use crate::net::transport::channel::{ChannelNetwork, LinkSpec};
-    use crate::store::config::Config;
-    use crate::store::majority::NewestOfMajority;
+    use crate::store::refill::NewestOfMajority;
     use crate::testkit::solo::{LOCAL, assert_waits_for_disk};
 
     #[tokio::test(start_paused = true)]

@@ -24,23 +24,24 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use storage::{Batch, StorageError};
+use support::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use transport::{Class, Frame, Transport};
 
 use self::gate::{Gate, Gated, Inbox};
 pub(crate) use self::gate::{cluster_of, next_generation};
 pub use self::standing::ClusterId;
 use self::standing::{Cluster, Mark, Report, Standing, Step, Survey};
+use crate::backend::StoreConfig;
 use crate::blobs::PinnedBlob;
-use crate::blobs::storage::{Batch, StorageError};
 use crate::blobs::transfer::{PullError, Transfers, stall_timeout};
-use crate::checkpoint::{Digest, NodeId, Record};
+use crate::checkpoint::{Digest, Record};
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::net::timers::Timers;
-use crate::net::transport::{Class, Frame, Transport};
 use crate::net::wire;
-use crate::store::backend::StoreConfig;
-use crate::store::config::{Opening, Site};
+use crate::protocol::{Opening, Site};
 use crate::store::refill::{Donor, Donors, Seed, includes_leader};
 
 /// How long a starting node waits for running peers to connect, and for each reply. The timeout is extended
@@ -85,6 +86,7 @@ pub enum Bootstrap {
 pub(super) fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
     let refill = config.refill();
     let initial = config.nodes.clone();
+    let options = config.settings.common;
     Box::pin(async move {
         let Some((refill, storage)) = refill.zip(site.storage.clone()) else { return Ok(site) };
         let gate = Gate::open(&site, storage, refill, nonce).await?;
@@ -94,8 +96,10 @@ pub(super) fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonc
         let gated = |tasks| Arc::new(Gated { gate: gate.clone(), inbox: inbox.clone(), _tasks: tasks });
         let mut node = Applicant {
             gate: gate.clone(),
-            timers: Timers::of_store(site.transport.clone(), site.carrier.clone(), site.adaptive),
-            transfers: Site { transport: gated(JoinSet::new()), ..site.clone() }.transfers(false)?.into(),
+            timers: Timers::of_store(site.transport.clone(), site.carrier.clone(), options.adaptive),
+            transfers: Site { transport: gated(JoinSet::new()), ..site.clone() }
+                .transfers(&options, false)?
+                .into(),
             mark: gate.mark(),
             nonce,
             fetched: BTreeMap::new(),
@@ -487,7 +491,7 @@ impl Applicant {
 
 /// Decodes an admission message with its stamp, for [`crate::fuzz`].
 #[cfg(feature = "fuzz")]
-pub(crate) fn decode(frame: &Frame, is_request: bool) -> Result<(), crate::net::transport::Refusal> {
+pub(crate) fn decode(frame: &Frame, is_request: bool) -> Result<(), transport::Refusal> {
     let (_, frame) = gate::unstamp(frame.clone())?;
     match (frame.tag, is_request) {
         (wire::ADMISSION_SURVEY, true) => wire::stable(&frame, wire::again::<Option<AdmissionState>>),

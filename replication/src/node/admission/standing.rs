@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use support::NodeId;
 
 use super::Bootstrap;
-use crate::checkpoint::NodeId;
 use crate::event::AdmissionState;
-use crate::store::settings::majority_of;
+use crate::protocol::majority_of;
 
 /// A random number that identifies a store until it is admitted.
 pub(super) type Ticket = u64;
@@ -129,7 +129,7 @@ pub(super) struct Survey<'a> {
 
 impl Survey<'_> {
     /// Decides the node's next step. `joins` is true if the node joins a running cluster
-    /// ([`Site::joins`](crate::Site::joins)). `nonce` is a random number for the new cluster id after a
+    /// ([`NodeConfig::joins`](crate::NodeConfig::joins)). `nonce` is a random number for the new cluster id after a
     /// disaster recovery.
     pub(super) fn decide(&self, bootstrap: Bootstrap, joins: bool, nonce: u64) -> Step {
         let unreachable = self.unreachable();

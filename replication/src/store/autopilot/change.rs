@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use support::NodeId;
 use tokio::time::Instant;
 
 use super::survey::{self, LinkRequest};
-use crate::checkpoint::NodeId;
-use crate::store::protocol::Context;
+use crate::protocol::Context;
 
 /// A change of the voters that no operator has asked for.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub struct VoterChange {
 
 impl VoterChange {
     /// On the leader, returns whether the cluster would survive the failure of any one voter after this change.
-    /// `last_contact` is as in [`Status`](crate::Status), and `quorum_of` as in [`Protocol`](crate::Protocol).
+    /// `last_contact` is as in [`Status`](crate::Status), and `quorum_of` as in [`Protocol`](crate::protocol::Protocol).
     ///
     /// Asks the voters, because one of them may have failed since its last heartbeat.
     pub async fn is_safe(

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::checkpoint::NodeId;
+use support::NodeId;
 
 /// A write, or the transfer of one copy, that takes less than this is not worth any change.
 pub(super) const SLOW_WRITE: Duration = Duration::from_secs(1);

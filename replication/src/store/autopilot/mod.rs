@@ -16,11 +16,14 @@ pub(crate) mod survey;
 mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
+use support::{Epoch, NodeId};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep};
+use transport::{Frame, Refusal};
 
 pub use self::change::VoterChange;
 use self::links::{
@@ -28,14 +31,12 @@ use self::links::{
 };
 use self::survey::{LinkRequest, Report};
 use self::voters::{Presence, Timeouts, VoterMonitor};
-use super::members::{self, Answer, Progress, Request};
-use super::protocol::{Context, Protocol};
-use super::settings::{DEMOTION_GRACE_NS, Description};
-use crate::checkpoint::{Epoch, NodeId};
+use crate::config::{DEMOTION_GRACE_NS, Description};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
-use crate::net::transport::{Frame, Refusal};
 use crate::net::wire;
+use crate::protocol::members::{self, Answer, Progress, Request};
+use crate::protocol::{Context, Protocol};
 
 /// How often per grace period the leader looks for dead voters, and a node checks whether it was demoted.
 const CHECKS_PER_GRACE: u32 = 10;
@@ -66,7 +67,7 @@ pub(super) struct Pilot {
     changing: Mutex<()>,
     /// Held during a leadership transfer.
     transferring: Mutex<()>,
-    state: std::sync::Mutex<State>,
+    state: parking_lot::Mutex<State>,
     /// Notified when a large or slow write ends, and when the application announces writes.
     writes_changed: Notify,
 }
@@ -141,7 +142,7 @@ impl Pilot {
             context,
             changing: Mutex::default(),
             transferring: Mutex::default(),
-            state: std::sync::Mutex::default(),
+            state: parking_lot::Mutex::default(),
             writes_changed: Notify::new(),
         }
     }
@@ -164,7 +165,7 @@ impl Pilot {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn current(&self) -> Option<Epoch> {

@@ -11,13 +11,13 @@ use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use support::NodeId;
 use tokio::time::{Instant, sleep};
+use transport::{Class, Frame};
 
 use super::links::{Check, Group, MAX_PROBE_BYTES, Ranking, SURVEY_PAUSE, Sample, screening_paths};
-use crate::checkpoint::NodeId;
-use crate::net::transport::{Class, Frame};
 use crate::net::wire;
-use crate::store::protocol::Context;
+use crate::protocol::Context;
 
 /// How long a peer has to answer, and how long the echoes of one measurement may take.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,10 +9,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use support::NodeId;
 use tokio::time::Instant;
 
-use crate::checkpoint::NodeId;
-use crate::store::contract::Status;
+use crate::status::Status;
 
 /// How long a voter may be silent.
 #[derive(Debug, Clone, Copy)]

@@ -1,24 +1,26 @@
 //! The requests to a holder: how a node answers them, and how it sends them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use support::limit::Limit;
+use support::{Epoch, NodeId};
 use tokio::time::sleep;
+use transport::{Class, Frame, Refusal};
 
 use super::members::Members;
 use super::plan::{Census, CensusFence, CensusId, Inventory, Listed};
 use crate::blobs::Hold;
-use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Metadata, Record, Slot};
 use crate::error::StoreError;
-use crate::net::transport::{Class, Frame, Refusal};
 use crate::net::wire;
-use crate::store::protocol::{Context, Protocol};
-use crate::support::limit::Limit;
+use crate::protocol::{Context, Protocol};
 
 /// Number of holds in one message, which shares its connection with the heartbeats.
 const HOLDS_PER_MESSAGE: Limit<usize> = Limit::new("holds per message", 128, 1);
@@ -69,7 +71,7 @@ impl Holder {
     }
 
     pub(super) fn members(&self) -> MutexGuard<'_, Members> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
+        self.members.lock()
     }
 
     /// Returns how many nodes hold a checkpoint, if that is fixed. In a cluster with fewer members, all do.
@@ -84,7 +86,7 @@ impl Holder {
     }
 
     fn fence(&self) -> MutexGuard<'_, CensusFence> {
-        self.fence.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fence.lock()
     }
 
     fn current_epoch(&self) -> Option<Epoch> {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::checkpoint::NodeId;
+use support::NodeId;
 
 /// One node's knowledge of its peers. Their addresses are known before they join and after they leave.
 #[derive(Debug, Default)]

@@ -20,20 +20,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use support::{Epoch, NodeId};
 use tokio::time::{Instant, sleep, timeout};
+use transport::{Frame, Refusal};
 
 use self::holder::{Holder, Request};
 use self::repair::Repairer;
-use super::contract::{Confirmation, Guarantee, Guarantees, Receipt, Status};
-use super::members::Answer;
-use super::protocol::{Context, Protocol};
 use crate::acknowledged::Query;
 use crate::blobs::{Hold, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Epoch, HeldCheckpoint, Holders, NodeId, Pointer, Record, Slot};
+use crate::checkpoint::{Checkpoint, HeldCheckpoint, Holders, Pointer, Record, Slot};
+use crate::checkpoint_store::{Confirmation, Receipt};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
-use crate::net::transport::{Frame, Refusal};
+use crate::guarantees::{Guarantee, Guarantees};
 use crate::net::wire;
+use crate::protocol::members::Answer;
+use crate::protocol::{Context, Protocol};
+use crate::status::Status;
 
 /// Pause before a read asks all nodes again.
 const READ_RETRY_PAUSE: Duration = Duration::from_millis(500);

@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use support::{Epoch, NodeId};
 
 use crate::blobs::Hold;
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record, Slot, retained_digests};
+use crate::checkpoint::{CheckpointId, Digest, Record, Slot, retained_digests};
 use crate::net::wire;
 
 /// A hold, as its node reports it.

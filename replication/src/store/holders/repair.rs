@@ -1,18 +1,20 @@
 //! The leader's background work: it counts the copies, releases those that are not needed, and restores missing ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use support::{Epoch, NodeId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::holder::{Holder, Request};
 use super::plan::{Census, CensusId, Plan, Repair, Retention, plan};
-use crate::checkpoint::{CheckpointId, Epoch, NodeId, Slot};
-use crate::store::contract::Confirmation;
-use crate::store::members::Answer;
+use crate::checkpoint::{CheckpointId, Slot};
+use crate::checkpoint_store::Confirmation;
+use crate::protocol::members::Answer;
 
 /// Pause between two censuses of all slots while nothing changes. They find damaged copies and quick restarts.
 const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,7 +56,7 @@ impl Repairer {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns whether any checkpoint may depend on holders. Some do for a while after the setting was removed.

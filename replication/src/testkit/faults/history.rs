@@ -1,10 +1,11 @@
 //! The history of a run: all operations and their results, with their times. The checks see nothing else.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::testkit::conformance::parameters;
@@ -141,6 +142,6 @@ impl Recorder {
     }
 
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().expect("the simulation is set up correctly")
+        self.history.lock()
     }
 }

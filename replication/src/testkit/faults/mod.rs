@@ -18,7 +18,9 @@ use self::history::{History, Recorder};
 pub use self::run::Subject;
 pub use self::schedule::Kinds;
 use super::conformance;
-use crate::{DEFAULT_RETAINED, Delivery, Guarantees, StoreConfig};
+use crate::checkpoint::DEFAULT_RETAINED;
+use crate::config::Delivery;
+use crate::{Guarantees, StoreConfig};
 
 /// Runs `backend` on nodes without disks.
 pub fn in_memory(backend: StoreConfig) -> Subject {

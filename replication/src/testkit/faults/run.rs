@@ -9,19 +9,20 @@ use std::time::Duration;
 use rand::seq::{IteratorRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use storage::SimulatedDisk;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use transport::channel::LinkSpec;
 
 use super::history::{Ended, History, Learned, Life, Read, Recorder, Sighting, Write, content};
 use super::schedule::{Bounds, Event, Fault, Kinds, events};
-use crate::blobs::storage::SimulatedDisk;
-use crate::net::transport::channel::LinkSpec;
-use crate::store::byzantine::falsify;
+use crate::backend::falsify;
+use crate::event::{Observer, StoreEvent};
 use crate::testkit::cluster::TestCluster;
 use crate::testkit::conformance::until;
 use crate::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Epoch, Guarantee, Guarantees, Metadata,
-    NodeId, Observer, Outcome, Phase, Record, Slot, StoreConfig, StoreEvent,
+    NodeId, Outcome, Phase, Record, Slot, StoreConfig,
 };
 
 /// The time by which all faults have ended.

@@ -7,9 +7,9 @@ use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt as _;
 use replication::NodeId;
-use replication::net::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::testkit::memory::MemoryCluster;
 use tower::ServiceExt as _;
+use transport::channel::{ChannelNetwork, LinkSpec};
 
 use super::*;
 use crate::keyvalue::{self, Server};

@@ -54,19 +54,18 @@ mod tests {
     use protocols::gossip::Thousandths;
     use protocols::{Gossip, Raft, RaftSubset};
     use rand::SeedableRng as _;
-    use replication::store::settings::CommonOptions;
+    use replication::config::CommonOptions;
     use stats::median;
 
     use super::*;
 
     const MS: u64 = 1_000_000;
 
-    fn plan(options: impl Into<replication::AnyOptions>) -> Settings {
+    fn plan(options: impl Into<replication::backend::AnyOptions>) -> Settings {
         Settings {
             options: options.into(),
             common: CommonOptions {
-                election_timeout_lo_ns: 150 * MS,
-                election_timeout_hi_ns: 300 * MS,
+                election_timeout: replication::config::ElectionTimeout { from_ms: 150, to_ms: 300 },
                 heartbeat_ns: 30 * MS,
                 ..schema::example::plan(5).backend.common
             },

@@ -18,13 +18,12 @@ use std::fs::File;
 use std::time::{Duration, SystemTime};
 
 use anyhow::bail;
-use node::clock;
 use node::control::{Impair, LinkLoss, ToNode};
-use node::histogram;
+use node::{clock, histogram};
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use replication::store::settings::majority_of;
+use replication::protocol::majority_of;
 use replication::{Epoch, NodeId};
 use schema::fault::{Fault, Kind, When, Who};
 use schema::plan::Durability;
@@ -193,8 +192,8 @@ impl Repeated {
             nodes: nodes.len() as u64,
             trial,
             seed: run.trial.plan.seed(),
-            election_timeout_lo_ns: plan.common.election_timeout_lo_ns,
-            election_timeout_hi_ns: plan.common.election_timeout_hi_ns,
+            election_timeout_lo_ns: plan.common.election_timeout.lo_ns(),
+            election_timeout_hi_ns: plan.common.election_timeout.hi_ns(),
             heartbeat_ns: plan.common.heartbeat_ns,
             fast_failover: plan.common.fast_failover,
             equal_logs: ahead.is_none(),

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use node::control::{Lifecycle, NodeEvent};
-use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
+use replication::event::StoreEvent;
+use replication::{CheckpointId, Epoch, NodeId};
 
 /// A node's report that it suspects the aggregator of having failed, and how long it had not heard from the
 /// aggregator.

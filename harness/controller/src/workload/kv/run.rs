@@ -65,7 +65,7 @@ impl Service {
     /// If a file cannot be written.
     pub(crate) fn new(run: &Controller, kv: KvPlan, cluster: Option<PathBuf>) -> anyhow::Result<Self> {
         let plan = &run.trial.plan;
-        let address = ClusterAddress::new(plan, run.identity(replication::net::transport::identity::CLIENT)?);
+        let address = ClusterAddress::new(plan, run.identity(transport::identity::CLIENT)?);
         let mut saves = interval(SAVE_EVERY);
         saves.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {

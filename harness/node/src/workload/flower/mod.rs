@@ -17,12 +17,12 @@ use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
 use http_server::Access;
 use replication::NodeId;
-use replication::net::transport::identity::PublicKeys;
-use replication::net::transport::{Frame, Handler, Refusal};
 use schema::plan::workload::flower::Flower;
 use schema::plan::{Plan, WorkloadPlan};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
+use transport::identity::PublicKeys;
+use transport::{Frame, Handler, Refusal};
 use workloads::federated::Event;
 
 use self::reporter::Reporter;

@@ -1,10 +1,12 @@
 //! Translates the checkpoints and messages of a Flower app into the events of a federated job.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::sync::Once;
 
 use checkpoint_store::jobs::{JobName, Source, Use};
-use replication::{Digest, Epoch, HeldCheckpoint, NodeId};
+use parking_lot::{Mutex, MutexGuard};
+use replication::checkpoint::HeldCheckpoint;
+use replication::{Digest, Epoch, NodeId};
 use schema::plan::workload::flower::Flower;
 use tokio::time::Instant;
 use workloads::federated::Event;
@@ -57,7 +59,7 @@ impl Reporter {
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock()
     }
 
     /// Returns the round that follows this node's newest checkpoint, or 1 if the node has none.

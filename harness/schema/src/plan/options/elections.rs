@@ -1,6 +1,6 @@
 //! The options of the election benchmark.
 
-use replication::support::options::{OptionSpec, OptionTable, Syntax, one, parse, parse_word, word};
+use support::options::{OptionSpec, OptionTable, Syntax, one, parse, parse_word, word};
 
 use crate::plan::elections::{ElectionFault, Elections, Logs};
 

@@ -1,6 +1,6 @@
 //! The options of the federated workload.
 
-use replication::support::options::{
+use support::options::{
     OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse, parse_word, word,
 };
 use workloads::federated::{Config, EngineKind, Profile};

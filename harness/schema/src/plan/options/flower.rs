@@ -1,7 +1,7 @@
 //! The options of the Flower workload.
 
 use common::flower::default_python;
-use replication::support::options::{OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse};
+use support::options::{OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse};
 
 use crate::exit::Usage;
 use crate::plan::PlacementKind;

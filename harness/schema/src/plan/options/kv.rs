@@ -1,7 +1,7 @@
 //! The options of the key-value and leaderboard workloads.
 
-use replication::store::settings::Description;
-use replication::support::options::{
+use replication::config::Description;
+use support::options::{
     OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse, parse_word, word,
 };
 use workloads::keyvalue::Freshness;

@@ -5,7 +5,7 @@ pub mod federated;
 pub mod flower;
 pub mod kv;
 
-use replication::support::options::{Argument, word};
+use support::options::{Argument, word};
 
 use super::{Durability, Trial, WorkloadPlan};
 use crate::inventory::{Inventory, Source};

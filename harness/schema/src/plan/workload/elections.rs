@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use replication::store::settings::Membership;
-use replication::support::options::word;
+use replication::protocol::Membership;
 use serde::{Deserialize, Serialize};
+use support::options::word;
 
 use super::{LearningPlane, WorkloadSettings};
 use crate::exit::Usage;

@@ -1,7 +1,7 @@
 //! Settings of the federated-learning workload.
 
-use replication::MAX_PARAMETER_BYTES;
-use replication::Payload;
+use replication::checkpoint::MAX_PARAMETER_BYTES;
+use replication::config::Payload;
 use workloads::federated::model::ENCODED_BYTES;
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile};
 

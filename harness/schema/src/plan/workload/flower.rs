@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use common::flower::MAX_TRAINERS;
-use replication::store::settings::StorageMedium;
+use replication::config::StorageMedium;
 use serde::{Deserialize, Serialize};
 use workloads::federated::model::ENCODED_BYTES;
 use workloads::federated::{Config, EngineKind};

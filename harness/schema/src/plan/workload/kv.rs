@@ -1,6 +1,6 @@
 //! Settings of a key-value run.
 
-use replication::store::settings::Membership;
+use replication::protocol::Membership;
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::idempotency::MAX_IDEMPOTENCY_KEYS;
 use workloads::keyvalue::load::Load;

@@ -1,11 +1,12 @@
 //! Decides who takes the blob from whom.
 
+use support::NodeId;
+
 use super::{Goal, MAX_SLOWDOWN, Node, Others, Plan, State, Task};
 use crate::blobs::transfer::PIECE_BYTES;
 use crate::blobs::transfer::links::{Links, MIN_SAMPLE_BYTES};
 use crate::blobs::transfer::protocol::Take;
 use crate::blobs::transfer::shape::{Costs, Shape, shares};
-use crate::checkpoint::NodeId;
 
 /// A node that has measured nothing lets this many receivers race for the first piece, if the blob has at least
 /// [`MIN_RACE_CHUNKS`]. The piece is at most one in [`RACE_SHARE`] bytes, or one chunk.

@@ -10,12 +10,12 @@ mod timing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use support::NodeId;
 use tokio::time::Instant;
 
 use super::links::Links;
 use super::protocol::Take;
 use super::shape::Shape;
-use crate::checkpoint::NodeId;
 
 /// A copy is late once it has taken this many times as long as expected.
 const MAX_SLOWDOWN: f64 = 2.0;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use support::NodeId;
 use tokio::time::Instant;
 
 use super::{MAX_SLOWDOWN, Node, Plan, State, Task};
@@ -9,7 +10,6 @@ use crate::blobs::transfer::links::{
     CAUTIOUS_BYTES_PER_S, Links, MIN_SAMPLE_BYTES, Sample, slow_start_round_trips,
 };
 use crate::blobs::transfer::protocol::Take;
-use crate::checkpoint::NodeId;
 
 /// A busy processor or disk can pause a node for this long. A shorter copy is never late, and shows no limit.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
