@@ -23,7 +23,7 @@ from unittest.mock import patch
 
 import flwr
 
-import daemon
+import launcher
 from flower_hosts import KINDS_APP, Hosts, agree, files_in, selective, server, uninterrupted
 
 UNFAITHFUL = r"The replay of rounds? .* is not faithful: .*"
@@ -136,7 +136,7 @@ def main() -> None:
     parser.add_argument("--run-config", default="")
     parser.add_argument("--kill-after", type=int, default=2, metavar="ROUND")
     given = parser.parse_args()
-    daemon.TIMEOUT_S = 300
+    launcher.TIMEOUT_S = 300
     has_failed = False
     for name in [given.app.name] if given.app else given.kinds or server.KINDS | selective.KINDS:
         try:

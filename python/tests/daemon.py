@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import atexit
-import errno
 import functools
 import itertools
 import json
 import os
-import shutil
 import socket
-import subprocess
 import tempfile
 import threading
-import time
 import unittest
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -23,59 +19,26 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 from checkpoint_store import NotLeader, Store, Unavailable
+from launcher import TIMEOUT_S, Daemons, loopback_address, wait_until
 
 BINARY = Path(
     os.environ.get("CHECKPOINT_STORE_BIN") or Path(__file__).parents[2] / "target/debug/checkpoint-store"
 ).absolute()
-TIMEOUT_S = 60.0
-PORT = 9465
 
-_addresses = itertools.count(1)
 _jobs = itertools.count(1)
 
 
-def wait_until(condition: Callable[[], object], what: str, timeout_s: float | None = None) -> None:
-    # Read now, because slow suites raise the default.
-    timeout_s = timeout_s or TIMEOUT_S
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {timeout_s} s for {what}")
-        time.sleep(0.02)
-
-
-def stop(process: subprocess.Popen[Any]) -> None:
-    """Send SIGKILL and close the pipes."""
-    with process:
-        process.kill()
-
-
-class Cluster:
-    """Daemons numbered from 1, each on a loopback address that no other test process uses."""
+class Cluster(Daemons):
+    """Daemons on loopback addresses that no other test process uses."""
 
     def __init__(self, size: int, unix: bool = False, trainers: int = 0, start: bool = True) -> None:
         if not BINARY.exists():
             raise FileNotFoundError(
                 f"{BINARY} is missing: run `cargo build -p checkpoint-store`, or set CHECKPOINT_STORE_BIN"
             )
-        self._temporary = tempfile.TemporaryDirectory()
-        self.folder = Path(self._temporary.name)
-        self.nodes = range(1, size + 1)
-        self._hosts: list[str] = []
-        for _ in self.nodes:
-            self.next_address()
         self._unix = unix
-        self._processes: dict[int | str, subprocess.Popen[bytes]] = {}
+        super().__init__(BINARY, [loopback_address() for _ in range(size)], trainers=trainers)
         try:
-            subprocess.run(
-                [BINARY, "cluster", *self._hosts, f"--trainers={trainers}"],
-                cwd=self.folder,
-                check=True,
-                stdout=subprocess.DEVNULL,
-            )
-            # Each daemon rewrites its cluster file.
-            for node in self.nodes:
-                shutil.copy(self.folder / "cluster.toml", self.folder / f"cluster-{node}.toml")
             self.start(*self.nodes if start else ())
         except BaseException:
             self.close()
@@ -83,12 +46,11 @@ class Cluster:
 
     def next_address(self) -> str:
         """Choose the address of one more node."""
-        high, low = divmod(os.getpid(), 256)
-        self._hosts.append(f"127.{128 + high % 127}.{low}.{next(_addresses)}")
-        return self._hosts[-1]
+        self.addresses.append(loopback_address())
+        return self.addresses[-1]
 
     def url(self, node: int = 1) -> str:
-        return f"unix:{self.folder}/{node}.sock" if self._unix else f"http://{self._hosts[node - 1]}:{PORT}"
+        return f"unix:{self.folder}/{node}.sock" if self._unix else super().url(node)
 
     def store(self, job: str, node: int = 1) -> Store:
         return Store(job, self.url(node), TIMEOUT_S)
@@ -107,46 +69,6 @@ class Cluster:
     def control(self, job: str, action: str) -> None:
         """Stop or resume `job`."""
         self.store(job)._transport.request("POST", f"/v1/jobs/{job}/{action}", {})
-
-    def start(self, *nodes: int, wait: bool = True, options: Sequence[str] = ()) -> None:
-        for node in nodes:
-            own = [
-                "--cluster",
-                f"{self.folder}/cluster-{node}.toml",
-                "--node",
-                str(node),
-                "--store",
-                f"{self.folder}/store-{node}",
-            ]
-            self.serve(node, *own, "--listen", self.url(node).removeprefix("http://"), *options)
-        for node in nodes if wait else ():
-            wait_until(functools.partial(self._is_ready, node), f"node {node} to be ready")
-
-    def serve(self, name: int | str, *options: str) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("wb") as log:
-            self._processes[name] = subprocess.Popen(
-                [BINARY, "serve", *options], cwd=self.workdir(name), stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
-        return self._processes[name]
-
-    def workdir(self, name: int | str) -> Path:
-        """The working directory of the process `name`."""
-        return self.folder
-
-    def command(self, node: int, *arguments: str) -> str:
-        """Run the command line against `node`, and return its output."""
-        environment = {**os.environ, "CHECKPOINT_STORE_URL": self.url(node)}
-        return subprocess.check_output([BINARY, *arguments], cwd=self.folder, env=environment, text=True)
-
-    def process(self, name: int | str) -> subprocess.Popen[bytes]:
-        return self._processes[name]
-
-    def log(self, *names: int | str) -> str:
-        """Return the output of the named processes (default: all) since their last start."""
-        return "".join((self.folder / f"{name}.log").read_text() for name in names or self._processes)
-
-    def kill(self, node: int | str) -> None:
-        stop(self._processes[node])
 
     def elect(self, node: int) -> None:
         """Make `node` the leader, and wait until all nodes know."""
@@ -174,31 +96,6 @@ class Cluster:
         finally:
             done.set()
             writer.join()
-
-    def close(self) -> None:
-        for node in self._processes:
-            self.kill(node)
-        wait_until(self._remove_folder, "the daemons' children to stop writing")
-
-    def _remove_folder(self) -> bool:
-        """A killed daemon's Python processes may still create a file before they notice."""
-        try:
-            self._temporary.cleanup()
-        except OSError as error:
-            if error.errno != errno.ENOTEMPTY:
-                raise
-        return not os.path.exists(self._temporary.name)
-
-    def __enter__(self) -> Cluster:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def _is_ready(self, node: int) -> bool:
-        log = self.log(node)
-        assert self._processes[node].poll() is None, f"node {node} has exited:\n{log}"
-        return "ready for jobs" in log
 
 
 @functools.cache

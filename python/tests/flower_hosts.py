@@ -13,7 +13,8 @@ from urllib.request import ProxyHandler, build_opener
 
 from checkpoint_store.flower import compat
 from checkpoint_store.flower.loopback import Loopback
-from daemon import TIMEOUT_S, Cluster, wait_until
+from daemon import Cluster
+from launcher import TIMEOUT_S, wait_until
 
 KINDS_APP = Path(__file__).with_name("kinds_app").absolute()
 SITES_APP = Path(__file__).with_name("sites_app").absolute()

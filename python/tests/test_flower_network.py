@@ -11,8 +11,8 @@ import threading
 import unittest
 from contextlib import ExitStack, suppress
 
-from daemon import wait_until
 from flower_hosts import Hosts, uninterrupted
+from launcher import wait_until
 
 LEARNING_PORT = 8080
 AWAITED = "is unreachable; waiting up to"

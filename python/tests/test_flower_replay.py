@@ -29,8 +29,9 @@ from checkpoint_store.flower import Replicated, Unfaithful, effects, fidelity, m
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
 from compatibility import try_kind
-from daemon import DaemonTest, wait_until
+from daemon import DaemonTest
 from flower_hosts import SITES_APP, Hosts, client, config, files_in, selective, server, uninterrupted
+from launcher import wait_until
 from test_flower import FlowerTest, Killed, Mortal, Plain, answer, model
 from test_flower_memory import COLLECT, MODEL_BYTES, BorrowingTest, add_one, large_model
 

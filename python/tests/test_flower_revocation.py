@@ -7,7 +7,8 @@ import subprocess
 import unittest
 from pathlib import Path
 
-from daemon import BINARY, TIMEOUT_S, wait_until
+from daemon import BINARY
+from launcher import TIMEOUT_S, wait_until
 from test_flower_submit import Machines
 
 UNCONFIRMED = "fewer than a majority of the hosts"

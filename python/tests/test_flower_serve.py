@@ -14,8 +14,9 @@ from pathlib import Path
 
 from safetensors.numpy import load_file
 
-from daemon import BINARY, wait_until
+from daemon import BINARY
 from flower_hosts import KINDS_APP, Hosts, uninterrupted
+from launcher import wait_until
 
 HELD = "hold='hold'"
 

@@ -26,8 +26,8 @@ from checkpoint_store.flower.cleanup import JobFiles
 from checkpoint_store.flower.client import Client
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import Files, Json
-from daemon import wait_until
 from flower_hosts import KINDS_APP, Hosts, files_in, uninterrupted
+from launcher import wait_until
 
 LOGGER = "flwr.checkpoint_store"
 

@@ -26,8 +26,8 @@ from flwr.serverapp.strategy import FedAvg
 from checkpoint_store import Refused
 from checkpoint_store.flower import RoundFailed, Unfaithful
 from checkpoint_store.flower.cleanup import JobFiles
-from daemon import wait_until
 from flower_hosts import Hosts, client, config, files_in, selective, server
+from launcher import wait_until
 from test_flower import Killed, Mortal
 from test_flower_memory import add_one
 from test_flower_replay import AFTER_ROUND_4, ROUND_BYTES, App, ReplayTest, logged, new_host, small

@@ -15,8 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from checkpoint_store.flower import compat
-from daemon import BINARY, stop, wait_until
+from daemon import BINARY
 from flower_hosts import KINDS_APP, Hosts, files_in, uninterrupted
+from launcher import stop, wait_until
 
 ACCEPT = ["--accept-runs", "--python", sys.executable]
 # `submit` asks the Flower of the first python3 on the path.

@@ -21,8 +21,8 @@ from checkpoint_store.flower import RoundFailed, compat
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import MODEL, Files, Json
 from checkpoint_store.flower.server import Undeliverable
-from daemon import wait_until
 from flower_hosts import SITES_APP, Hosts, client, config, get, server
+from launcher import wait_until
 
 
 def with_odd_node(change: Callable[[Any], object]) -> Loopback:

@@ -26,8 +26,9 @@ from flwr.serverapp.strategy import FedAvg
 from checkpoint_store.flower import metrics
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import Files, Json
-from daemon import BINARY, TIMEOUT_S, stop, wait_until
+from daemon import BINARY
 from flower_hosts import KINDS_APP, Hosts, client, config, get, server
+from launcher import TIMEOUT_S, stop, wait_until
 from test_flower_state import remember
 
 END_OF_LOG = r"checkpoint-store: the ServerApp has finished\n--- [^\n]* UTC: finished on node \d ---\n$"

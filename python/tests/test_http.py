@@ -12,7 +12,8 @@ from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import quote
 
-from daemon import TIMEOUT_S, DaemonTest, wait_until
+from daemon import DaemonTest
+from launcher import TIMEOUT_S, wait_until
 from test_files import archive_of, read_tree, write_tree
 
 # Several chunks, and not a multiple of any block size.

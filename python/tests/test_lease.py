@@ -16,7 +16,8 @@ from unittest.mock import patch
 from checkpoint_store import JobFinished, Lease, Leased, LeaseLost, OldRound, Refused, Store, Unavailable
 from checkpoint_store.store import _error_of
 from checkpoint_store.transport import Transport
-from daemon import BINARY, TIMEOUT_S, Cluster, DaemonTest, stop, wait_until
+from daemon import BINARY, Cluster, DaemonTest
+from launcher import TIMEOUT_S, stop, wait_until
 
 
 class LeaseTest(DaemonTest):

@@ -13,8 +13,8 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
-from daemon import PORT, TIMEOUT_S, wait_until
 from flower_hosts import get
+from launcher import PORT, TIMEOUT_S, wait_until
 from test_flower_submit import Machines
 from test_flower_watch import browse
 

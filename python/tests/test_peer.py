@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from checkpoint_store import Refused, Store, peer
-from daemon import TIMEOUT_S, DaemonTest
+from daemon import DaemonTest
+from launcher import TIMEOUT_S
 
 OTHER_UID = 61001
 

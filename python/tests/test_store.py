@@ -21,7 +21,8 @@ from checkpoint_store import (
     TooLarge,
     Unavailable,
 )
-from daemon import TIMEOUT_S, Cluster, DaemonTest, wait_until
+from daemon import Cluster, DaemonTest
+from launcher import TIMEOUT_S, wait_until
 
 
 class StoreTest(DaemonTest):

@@ -7,7 +7,8 @@ import subprocess
 import sys
 import unittest
 
-from daemon import TIMEOUT_S, Cluster
+from daemon import Cluster
+from launcher import TIMEOUT_S
 
 # Prints the newest checkpoint, and stores the next one.
 SCRIPT = """

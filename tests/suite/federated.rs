@@ -216,13 +216,26 @@ fn ten_nodes_end_with_the_same_checkpoint() {
         run.assert_completed(3);
         let summary = run.summary();
         assert_eq!(summary["checkpoint"]["replicas"].as_array().unwrap().len(), 10);
-        assert_eq!((&summary["epochs"], &summary["unexpected_deaths"]), (&1.into(), &0.into()));
+        assert_eq!(summary["unexpected_deaths"], 0);
         let digests: BTreeSet<String> =
             run.rows("nodes.csv").iter().map(|row| row["latest_digest"].clone()).collect();
         assert_eq!(digests, BTreeSet::from([summary["checkpoint"]["digest"].as_str().unwrap().to_owned()]));
-        let started_in = summary["start_ns"].as_u64().unwrap();
-        assert!(started_in < 5_000_000_000, "ten nodes took {started_in} ns to start");
-        assert!(run.rows("rounds.csv").iter().all(|row| row["fit_workers"] == "10"), "{}", run.text());
+    }
+}
+
+/// In virtual time, because a busy machine can delay a real process past the election timeout.
+#[test]
+fn ten_nodes_start_quickly_and_all_train_under_one_aggregator() {
+    for payload in ["inline", "digest"] {
+        let files = crate::simulation::simulated(&format!("--nodes 10 --rounds 3 --payload {payload}"));
+        let summary = crate::simulation::summary(&files);
+        assert_eq!(summary["epochs"], 1);
+        let start_ns = summary["start_ns"].as_u64().unwrap();
+        assert!(start_ns < 5_000_000_000, "ten nodes took {start_ns} ns to start");
+
+        let mut rounds = csv::Reader::from_reader(&files["rounds.csv"][..]);
+        let rounds = rounds.deserialize::<BTreeMap<String, String>>().map(Result::unwrap);
+        assert_eq!(rounds.map(|row| row["fit_workers"].clone()).collect::<Vec<_>>(), ["10"; 3]);
     }
 }
 

@@ -107,7 +107,6 @@ pub struct Status {
     /// The status of every host, in order of node id.
     pub hosts: Vec<HostStatus>,
     /// The machines that only train a Flower app.
-    #[serde(default)]
     pub trainers: Vec<TrainerStatus>,
     /// The jobs with saves that are not replicated yet. Empty if no leader answers.
     #[serde(default)]

@@ -66,7 +66,6 @@ pub(super) struct DrainState {
     /// Whether such a trainer may still send a checkpoint.
     pub(super) may_save: bool,
     /// Whether the daemon is about to exit, but first replicates saves. It limits that wait itself.
-    #[serde(default)]
     pub(super) awaits_saves: bool,
 }
 

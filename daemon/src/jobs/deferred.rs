@@ -32,14 +32,12 @@ struct Metadata {
     token: u64,
     release: Option<Release>,
     options: PutOptions,
-    /// Older daemons did not record it.
-    since_unix_s: Option<u64>,
+    since_unix_s: u64,
 }
 
 fn encode(job: &JobName, Deferred { claim, token, release, uploads }: Deferred) -> Vec<Tagged> {
     let tag = |Upload { blob, options, since_unix_s }| {
-        let metadata =
-            Metadata { claim, token, release: release.clone(), options, since_unix_s: Some(since_unix_s) };
+        let metadata = Metadata { claim, token, release: release.clone(), options, since_unix_s };
         let Ok(metadata) = serde_json::to_string(&metadata) else { unreachable!("plain data encodes") };
         Tagged { name: format!("{job}{SEPARATOR}{}", options.round.unwrap_or(0)), blob, metadata }
     };
@@ -63,7 +61,7 @@ fn decode(tags: &[Tagged]) -> BTreeMap<JobName, Deferred> {
     for (job, Metadata { claim, token, release, options, since_unix_s }, blob) in tags {
         let earlier = jobs.remove(&job).filter(|earlier| earlier.token == token);
         let mut uploads = earlier.map(|earlier| earlier.uploads).unwrap_or_default();
-        uploads.push(Upload { blob, options, since_unix_s: since_unix_s.unwrap_or(u64::MAX) });
+        uploads.push(Upload { blob, options, since_unix_s });
         jobs.insert(job, Deferred { claim, token, release, uploads });
     }
     jobs

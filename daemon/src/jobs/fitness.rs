@@ -48,7 +48,6 @@ pub(super) struct Condition {
     /// See [`Node::flush_time`](replication::Node::flush_time).
     pub(super) flush_us: Option<u64>,
     /// See [`Fitness::wants_to_lead`].
-    #[serde(default)]
     pub(super) wants_to_lead: bool,
 }
 

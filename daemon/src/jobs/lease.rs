@@ -141,7 +141,6 @@ pub struct JobStatus {
     /// The most recent failure of a training program or of a save.
     pub last_error: Option<String>,
     /// The machines that train, while a Flower app is running.
-    #[serde(default)]
     pub machines: Vec<Machine>,
     /// Where a Flower app has written its own files.
     pub output: Option<OutputLocation>,

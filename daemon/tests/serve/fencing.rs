@@ -1,5 +1,5 @@
 //! Tests that a write which was never acknowledged stays without effect once a new leader has answered
-//! without it.
+//! without it, and that no read misses a write that does take effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,4 +118,47 @@ fn a_put_is_refused_if_another_trainer_on_its_host_gets_the_lease_during_the_tra
         assert!(matches!(put, Err(Error::LeaseLost)), "{put:?}");
         assert_eq!(new.newest_round(&cluster).await, Some(1));
     });
+}
+
+/// The leader has accepted the put under the old lease, so it takes effect although that lease ends before the
+/// followers have the bytes.
+#[test]
+fn a_new_holder_reads_the_put_that_was_still_running_when_it_got_the_lease() {
+    for store in ["raft", "gossip"] {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let leader = cluster.leader().await;
+            let job = job();
+            let old = Holder::on(&cluster, leader, &job).await;
+            cluster.set_link(10, Some(20_000));
+
+            let jobs = old.jobs.clone();
+            let fence = Fence::Lease(old.token);
+            let put =
+                tokio::spawn(async move { jobs.put(&self::job(), 2, fence, parameters(2, 400_000)).await });
+            sleep(Duration::from_secs(1)).await;
+            drop(old);
+            let new = Holder::on(&cluster, leader, &job).await;
+            assert!(!put.is_finished(), "{store}: the put must outlast the change of holders");
+
+            assert_eq!(new.newest_round(&cluster).await, Some(2), "{store}");
+        });
+    }
+}
+
+/// The old leader has the job's catalog in memory, and cannot tell whether the others have moved on.
+#[test]
+fn a_leader_that_is_cut_off_serves_no_catalog() {
+    for store in STORES {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let old = cluster.leader().await;
+            let jobs = cluster.ready(old).await;
+            cluster.network(|plane| plane.isolate(old));
+            assert!(jobs.own_epoch().is_ok(), "{store}: it must not have noticed yet");
+
+            let catalog = timeout(BOUND, jobs.catalog(&job(), None)).await.unwrap();
+            assert!(matches!(catalog, Err(Error::Unavailable(_))), "{store}: {catalog:?}");
+        });
+    }
 }

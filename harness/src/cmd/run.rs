@@ -27,9 +27,9 @@ pub(super) fn build_warnings() -> Vec<&'static str> {
     if cfg!(debug_assertions) {
         warnings.push("this is a debug build: timings are not representative; use cargo run --release");
     }
-    if !cfg!(tokio_unstable) {
+    if !simulation::IS_REPEATABLE {
         warnings.push(
-            "this build cannot repeat a simulation from its seed; add `--cfg tokio_unstable` to RUSTFLAGS",
+            "this build cannot repeat a simulation from its seed; build or install it with RUSTFLAGS=\"--cfg tokio_unstable\"",
         );
     }
     warnings

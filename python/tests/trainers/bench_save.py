@@ -43,7 +43,7 @@ def limit_links(addresses: list[str], mbit_per_s: int) -> None:
 def run_trainers(given: argparse.Namespace) -> None:
     """Start this script under `checkpoint-store run`, once for each measurement."""
     with Cluster(3, unix=True, start=False) as cluster:
-        limit_links(cluster._hosts, given.mbit_per_s)
+        limit_links(cluster.addresses, given.mbit_per_s)
         cluster.start(*cluster.nodes)
         os.environ["CHECKPOINT_STORE_BIN"] = str(BINARY)
 

@@ -50,8 +50,9 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 import jobs
 from checkpoint_store import CheckpointLost, DiskFull, LeaseLost, Refused, Stopped, Store
 from checkpoint_store.torch import resumable
-from daemon import Cluster, DaemonTest, wait_until
+from daemon import Cluster, DaemonTest
 from jobs import STEPS, Killed, Stream, kill_at, signal_at
+from launcher import wait_until
 
 
 def lose_next_round(cluster: Cluster, store: Store, folder: Path, finish: bool = False) -> None:

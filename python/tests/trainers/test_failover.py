@@ -18,7 +18,8 @@ from typing import Any
 import psutil
 
 import jobs
-from daemon import BINARY, TIMEOUT_S, Cluster, stop, wait_until
+from daemon import BINARY, Cluster
+from launcher import TIMEOUT_S, stop, wait_until
 
 PAUSE_AT = 11
 # This leaves out waiting for a core. Importing Lightning takes a process many seconds even on an idle machine, and

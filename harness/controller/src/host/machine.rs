@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use node::meter::field_bytes;
+use node::simulation::IS_REPEATABLE;
 use schema::results::PROTOCOLS;
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +66,8 @@ pub struct Program {
     /// a binary that is still where cargo built it.
     pub rustc: Option<String>,
     pub debug_build: bool,
+    /// [`IS_REPEATABLE`], or `None` in results from before it was recorded.
+    pub repeats_simulations: Option<bool>,
     /// Commit of the git working tree in which the binary was built.
     pub git_revision: Option<String>,
     /// Whether that working tree had changes that are not committed.
@@ -85,6 +88,7 @@ impl Program {
             protocols: Some(PROTOCOLS),
             rustc: option_env!("HARNESS_BUILD_RUSTC").map(Into::into),
             debug_build: cfg!(debug_assertions),
+            repeats_simulations: Some(IS_REPEATABLE),
             git_revision: option_env!("HARNESS_BUILD_REVISION").map(Into::into),
             git_dirty: option_env!("HARNESS_BUILD_DIRTY").map(|dirty| dirty == "true"),
         };

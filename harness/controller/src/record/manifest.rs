@@ -6,7 +6,7 @@ use node::board::Board;
 use node::clock;
 use replication::NodeId;
 use schema::exit::Exit;
-use schema::plan::Trial;
+use schema::plan::{PlacementKind, Trial};
 use schema::results::LAYOUT;
 use serde::{Deserialize, Serialize};
 
@@ -131,8 +131,9 @@ pub struct Manifest {
     pub exit_code: Option<u8>,
     /// The command line, as it was given.
     pub command: String,
-    /// A command that repeats this run, with every option and the seed spelled out.
-    pub repeat: String,
+    /// A command that repeats this run, with every option and the seed spelled out. `None` for a simulation that its
+    /// program cannot repeat.
+    pub repeat: Option<String>,
     /// The results folder of the run that this one resumes.
     pub resumed_from: Option<PathBuf>,
     /// The last round that earlier runs finished, or 0.
@@ -172,6 +173,7 @@ impl Manifest {
 
     #[must_use]
     pub fn starting(trial: &Trial, timers: Timers, command: String) -> Self {
+        let program = Program::this();
         Self {
             kind: if trial.plan.is_idle() { Kind::Election } else { Kind::Run },
             layout: LAYOUT,
@@ -179,7 +181,7 @@ impl Manifest {
             message: "the run has not ended, or its controller was killed".into(),
             exit_code: None,
             command,
-            repeat: trial.command(),
+            repeat: repeat_command(trial, &program),
             resumed_from: None,
             rounds_before: 0,
             seed: trial.plan.seed(),
@@ -189,7 +191,7 @@ impl Manifest {
             ended_ns: None,
             timers,
             clocks: Vec::new(),
-            program: Program::this(),
+            program,
             hosts: Vec::new(),
             machine: Machine::this(),
             trial: trial.clone(),
@@ -205,6 +207,12 @@ impl Manifest {
     }
 }
 
+/// A simulation promises identical results, which only some builds can keep.
+fn repeat_command(trial: &Trial, program: &Program) -> Option<String> {
+    let is_simulated = trial.plan.placement == PlacementKind::Simulated;
+    (!is_simulated || program.repeats_simulations == Some(true)).then(|| trial.command())
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -217,6 +225,20 @@ pub(super) mod tests {
         let out = "out".into();
         let trial = Trial { plan, durability, faults, changes, inventory: None, out };
         Manifest::starting(&trial, Timers::default(), "harness run".into())
+    }
+
+    #[test]
+    fn a_simulation_has_no_repeating_command_if_its_build_cannot_repeat_it() {
+        let mut trial = manifest().trial;
+        for (placement, repeats_simulations, has_command) in [
+            (PlacementKind::Simulated, true, true),
+            (PlacementKind::Simulated, false, false),
+            (PlacementKind::Process, false, true),
+        ] {
+            trial.plan.placement = placement;
+            let program = Program { repeats_simulations: Some(repeats_simulations), ..Program::default() };
+            assert_eq!(repeat_command(&trial, &program).is_some(), has_command, "{placement:?}");
+        }
     }
 
     #[test]

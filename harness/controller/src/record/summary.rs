@@ -88,8 +88,8 @@ pub struct RunSummary {
     pub throttled_nodes: u64,
     /// Time from the start of the run to its end.
     pub elapsed_ns: u64,
-    /// The command that repeats the trial.
-    pub repeat: String,
+    /// The command that repeats the trial, if there is one.
+    pub repeat: Option<String>,
 }
 
 impl RunSummary {

@@ -135,9 +135,9 @@ impl Controller {
     }
 
     fn ask_clock(&mut self, node: NodeId, left: u32, starts: bool) {
-        self.requests += 1;
-        self.clocks.asked(node, self.requests, clock::monotonic_ns(), left, starts);
-        self.links.send(node, ToNode::ClockProbe { request_id: self.requests });
+        let request_id = self.requests.next_id();
+        self.clocks.asked(node, request_id, clock::monotonic_ns(), left, starts);
+        self.links.send(node, ToNode::ClockProbe { request_id });
     }
 
     /// Records a node's response to a clock probe, and sends the next probe of the burst. After the last

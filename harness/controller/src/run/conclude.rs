@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use node::control::{Entry, ToNode};
+use node::control::ToNode;
 use node::meter::Usage;
 use node::simulation::Simulation;
 use replication::NodeId;
@@ -30,7 +30,7 @@ impl Controller {
         ending: Ending,
     ) -> anyhow::Result<W::Summary> {
         // Treat the answers to all later status requests as the nodes' final statuses.
-        self.cluster.over(self.requests + 1);
+        self.cluster.over(self.requests.last_id() + 1);
         // Wait for pending power cuts and end the active faults. Do the second step even if the first fails.
         let cut = self.end_power_cuts().await;
         let repaired = self.repair();
@@ -76,7 +76,7 @@ impl Controller {
 
     /// Tells the user which faults and changes of members did not happen before the run ended.
     fn report_remaining_faults(&self) {
-        for node in &self.leaving {
+        for node in self.roster.leaving() {
             self.progress.warn(&format!("node {node} did not leave: the run ended first"));
         }
         match &self.timeline.remaining()[..] {
@@ -98,8 +98,8 @@ impl Controller {
     fn remove_temporary_stores(&mut self) {
         let has_secrets =
             self.trial.plan.system().is_some() || self.trial.plan.workload.settings().stores_secrets();
-        let is_temporary = has_secrets || !self.volumes.is_empty();
-        self.volumes.clear();
+        let is_temporary = has_secrets || self.stores.has_volumes();
+        self.stores.discard_volumes();
 
         let Trial { plan, durability, .. } = &self.trial;
         if let Some(disk) = &plan.disk
@@ -127,6 +127,7 @@ impl Controller {
     pub(crate) fn summary(&self, ending: &Ending, message: String) -> RunSummary {
         let plan = &self.trial.plan;
         let cluster = &self.cluster;
+        let turnover = self.roster.turnover();
         let outcome = match ending {
             Ending::Completed => Outcome::Completed,
             Ending::TooFewNodes(_) => Outcome::NoMajority,
@@ -147,9 +148,9 @@ impl Controller {
             nodes: cluster.size() as u64,
             nodes_alive: cluster.membership().alive.len() as u64,
             epochs: cluster.epochs.len() as u64,
-            nodes_joined: self.count_entries(|entry| entry == Entry::Joins),
-            nodes_left: self.leavers,
-            nodes_replaced: self.count_entries(|entry| matches!(entry, Entry::Replaces { .. })),
+            nodes_joined: turnover.joined,
+            nodes_left: turnover.left,
+            nodes_replaced: turnover.replaced,
             faults_injected: self.faults_injected,
             unexpected_deaths: cluster.unexpectedly_gone().len() as u64,
             events_lost: cluster.incidents.events_lost,
@@ -163,10 +164,6 @@ impl Controller {
             repeat: self.manifest.repeat.clone(),
             ..RunSummary::default()
         }
-    }
-
-    fn count_entries(&self, wanted: impl Fn(Entry) -> bool) -> u64 {
-        self.entries.values().filter(|entry| wanted(**entry)).count() as u64
     }
 
     /// Writes the tables common to all runs, and adds the figures derived from them to `summary`.
@@ -233,7 +230,7 @@ impl Controller {
     /// Requests the status of all running nodes and waits for the responses.
     async fn survey(&mut self) -> anyhow::Result<()> {
         self.ask_all();
-        let request = self.requests;
+        let request = self.requests.last_id();
         let deadline = Instant::now() + self.timeouts.survey;
         while self.cluster.running().into_iter().any(|node| !self.cluster.has_answered(node, request)) {
             tokio::select! {
@@ -249,7 +246,7 @@ impl Controller {
 
     /// Asks live nodes to finish and waits for them to exit. SIGINT or SIGTERM cancels the wait.
     async fn finish(&mut self) -> anyhow::Result<()> {
-        self.ending = true;
+        self.incarnations.finish();
         self.cancel_restarts();
         for node in self.cluster.alive() {
             // Keep the node's stream open, because a node takes a closed stream to mean that the controller

@@ -15,9 +15,6 @@ use super::timeline::{Action, Planned};
 use crate::cluster::list;
 use crate::record::ControllerEvent;
 
-/// A killed process takes its counters with it, so the nodes are asked for them this long before a timed fault.
-const STATUS_LEAD_NS: u64 = 20_000_000;
-
 /// The result of a command that cuts a host's power.
 #[derive(Debug)]
 pub(super) struct Cut {
@@ -29,14 +26,12 @@ pub(super) struct Cut {
 impl Controller {
     /// Returns when to ask the nodes for their status before the fault at `due_ns`, unless they have been asked.
     pub(super) fn status_due_ns(&self, due_ns: u64) -> Option<u64> {
-        let is_needed =
-            self.trial.plan.placement != PlacementKind::Simulated && self.asked_before_ns != Some(due_ns);
-        is_needed.then(|| due_ns.saturating_sub(STATUS_LEAD_NS))
+        self.requests.status_due_ns(due_ns).filter(|_| self.trial.plan.placement != PlacementKind::Simulated)
     }
 
     /// Returns whether a node has been killed, but has not exited yet.
     pub(crate) fn awaits_exits(&self) -> bool {
-        self.cluster.running().iter().any(|node| self.affected.contains(node))
+        self.cluster.running().iter().any(|node| self.incarnations.is_killed(*node))
     }
 
     /// Executes `actions`, which are due at the same time, in order.
@@ -85,7 +80,7 @@ impl Controller {
             self.inject_into_process(fault.kind, *node, at_ns)?;
         }
         // A simulated node has no volume, and loses its unflushed writes whenever it is killed.
-        if fault.kind.cycles_power() && !self.volumes.is_empty() {
+        if fault.kind.cycles_power() && self.stores.has_volumes() {
             nodes.iter().try_for_each(|node| self.cut_power(*node))?;
         }
         if fault.kind.affects_links() {
@@ -114,13 +109,13 @@ impl Controller {
     fn inject_into_process(&mut self, kind: Kind, node: NodeId, at_ns: u64) -> anyhow::Result<()> {
         match kind {
             Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } | Kind::PowerCycle { .. } => {
-                self.affected.insert(node);
+                self.incarnations.killed(node);
                 if let Some(status) = self.cluster.status_mut(node) {
                     self.placement.update_traffic(node, status);
                 }
                 self.placement.kill(node)?;
                 if kind.wipes() {
-                    self.to_wipe.insert(node);
+                    self.stores.wipe_before_restart(node);
                 }
                 if let Some(after_ns) = kind.restart_after_ns() {
                     self.schedule_restart(node, Duration::from_nanos(after_ns));
@@ -130,7 +125,7 @@ impl Controller {
                 }
             }
             Kind::PowerOff => {
-                self.affected.insert(node);
+                self.incarnations.killed(node);
                 let cut = self.placement.power_off(node)?;
                 self.power_cuts.spawn(async move {
                     let done = cut.await;
@@ -155,12 +150,11 @@ impl Controller {
 
     /// Discards what the killed `node` has not sent or flushed.
     fn cut_power(&mut self, node: NodeId) -> anyhow::Result<()> {
-        self.unpowered.insert(node);
         if self.trial.plan.system().is_some() {
             // The kernel would still deliver what its servers have written to their TCP sockets.
             self.placement.cut(node, &self.trial.plan.nodes())?;
         }
-        self.volumes[&node].cut_power()
+        self.stores.cut_power(node)
     }
 
     /// Records that the command to cut a host's power has finished. The power went off at some time while the
@@ -216,7 +210,7 @@ impl Controller {
             // Dead nodes too, because the network outlives them. For an external system, the plan allows only faults
             // that drop all traffic on a link.
             return plan.nodes().into_iter().try_for_each(|node| {
-                if self.unpowered.contains(&node) {
+                if self.stores.is_unpowered(node) {
                     return self.placement.cut(node, &plan.nodes());
                 }
                 let lost: Vec<NodeId> =
@@ -226,7 +220,7 @@ impl Controller {
         }
 
         // A node that is down gets its faults when it restarts.
-        for node in self.cluster.alive().into_iter().filter(|node| !self.affected.contains(node)) {
+        for node in self.cluster.alive().into_iter().filter(|node| !self.incarnations.is_killed(*node)) {
             if !self.links.send(node, ToNode::Impair(self.timeline.impairment(node))) {
                 self.progress.warn(&format!("cannot update link faults: node {node} is not reading"));
             }

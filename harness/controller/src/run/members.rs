@@ -7,14 +7,13 @@ use replication::NodeId;
 use tokio::time::Instant;
 
 use super::Controller;
-use crate::store::disk::Folder;
 
 impl Controller {
     /// Starts `node` and adds it to the running cluster.
     pub(super) fn enter(&mut self, node: NodeId, entry: Entry) -> anyhow::Result<()> {
         self.cluster.joined(node);
-        self.entries.insert(node, entry);
-        self.members_change()?;
+        self.roster.entered(node, entry);
+        self.stores.members_change()?;
         // Announce the node before it connects, so that its peers accept it.
         self.send_members(None);
         self.launch(node, 1)
@@ -23,8 +22,7 @@ impl Controller {
     /// Called when a client has asked `node` to add a node to the cluster. Starts a new node if the plan has
     /// an unused node left.
     pub(crate) fn admit(&mut self, node: NodeId) -> anyhow::Result<()> {
-        let free = |newcomer: &NodeId| !self.entries.contains_key(newcomer);
-        let Some(newcomer) = self.trial.plan.newcomers().into_iter().find(free) else {
+        let Some(newcomer) = self.roster.first_unused(self.trial.plan.newcomers()) else {
             // The plan has no unused node. Answer with the unchanged member list, which tells `node` that no
             // node was added.
             self.links.send(node, ToNode::Peers { nodes: self.peers(), asked_by: Some(node) });
@@ -33,16 +31,10 @@ impl Controller {
         self.progress.note(&format!("node {newcomer} joins"));
         self.timeline.joined(newcomer);
         self.cluster.joined(newcomer);
-        self.entries.insert(newcomer, Entry::Joins);
-        self.members_change()?;
+        self.roster.entered(newcomer, Entry::Joins);
+        self.stores.members_change()?;
         self.send_members(Some(node));
         self.launch(newcomer, 1)
-    }
-
-    /// Marks the store folder as not reusable after a membership change, because a later run could not tell
-    /// from the files which nodes are members.
-    fn members_change(&self) -> anyhow::Result<()> {
-        self.folder.as_ref().map_or(Ok(()), Folder::members_change)
     }
 
     /// Asks `node` to leave.
@@ -54,7 +46,7 @@ impl Controller {
             self.failovers.transfers_leadership(at_ns, epoch);
         }
         if self.links.send(node, ToNode::Leave) {
-            self.leaving.insert(node);
+            self.roster.asked_to_leave(node);
         } else {
             self.progress.warn(&format!("cannot ask node {node} to leave: it is not reading"));
         }
@@ -63,27 +55,21 @@ impl Controller {
     /// Records that a node has left and is about to exit.
     pub(super) fn left(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.cluster.departed(node);
-        self.leaving.remove(&node);
-        self.leavers += 1;
+        self.roster.left(node);
         self.progress.note(&format!("node {node} has left"));
-        self.members_change()
+        self.stores.members_change()
     }
 
     /// Records that a node failed to leave and remains a member.
     pub(super) fn stays(&mut self, node: NodeId, reason: &str) {
-        self.leaving.remove(&node);
+        self.roster.stays(node);
         self.timeline.stays(node);
         self.progress.warn(&format!("node {node} did not leave: {reason}"));
     }
 
     /// Starts replacements for nodes that lost their state, once their downtime is over.
     pub(super) fn replace(&mut self) -> anyhow::Result<()> {
-        let now = Instant::now();
-        let due: Vec<NodeId> =
-            self.replacing.iter().filter(|(_, at)| **at <= now).map(|(node, _)| *node).collect();
-        for dead in due {
-            self.replacing.remove(&dead);
-            let Some(node) = self.spares.pop_front() else { continue };
+        for (dead, node) in self.roster.take_due_replacements(Instant::now()) {
             self.cluster.departed(dead);
             self.timeline.replaced(dead, node);
             self.progress.note(&format!("node {dead} lost its state and rejoins as node {node}"));
@@ -95,11 +81,12 @@ impl Controller {
     /// Returns the node whose share of the training data `node` uses: `node` itself, unless it replaces
     /// another node.
     pub(crate) fn device(&self, node: NodeId) -> NodeId {
-        self.entry(node).device(node)
+        self.roster.entry(node).device(node)
     }
 
-    pub(super) fn entry(&self, node: NodeId) -> Entry {
-        self.entries.get(&node).copied().unwrap_or(Entry::Bootstraps)
+    /// Returns whether a killed node that lost its state has yet to be replaced.
+    pub(crate) fn awaits_replacements(&self) -> bool {
+        self.roster.awaits_replacements()
     }
 
     /// Returns the current members.
@@ -112,7 +99,7 @@ impl Controller {
     pub(super) fn send_members(&self, asked_by: Option<NodeId>) {
         let nodes = self.peers();
         // Skip nodes that have not sent `Hello` yet. They get the list with their start command.
-        for node in self.cluster.running().into_iter().filter(|node| self.introduced.contains(node)) {
+        for node in self.cluster.running().into_iter().filter(|node| self.incarnations.is_introduced(*node)) {
             if !self.links.send(node, ToNode::Peers { nodes: nodes.clone(), asked_by }) {
                 self.progress.warn(&format!("cannot send the member list: node {node} is not reading"));
             }

@@ -7,6 +7,16 @@
 //!                   (implementations are in `workload`)
 //! ```
 //!
+//! Its state is in parts, most of which do no I/O:
+//!
+//! ```text
+//!   timeline       which faults are due and active       incarnations   which processes may exit or restart
+//!   roster         who joins, leaves and replaces whom   stores         the stores on disk, and their power
+//!   requests       when the nodes are asked              clocks         the offsets of their clocks
+//! ```
+//!
+//! `messages`, `inject`, `members`, `restart` and `conclude` carry out what follows from them.
+//!
 //! The controller bases its decisions on the nodes' reports, which [`cluster`](crate::cluster) collects, and
 //! on [`Timeouts`]. It starts and signals nodes through a [`Placement`], so it does not need to know where
 //! they run.
@@ -14,184 +24,68 @@
 mod active;
 mod clocks;
 mod conclude;
+mod incarnations;
 mod inject;
 pub(crate) mod launch;
 mod leaderless;
 mod members;
+mod messages;
 mod puts;
 mod quorum;
+mod requests;
 mod restart;
+mod roster;
+mod setup;
+mod stores;
 #[cfg(test)]
 mod tests;
 mod timeline;
 mod timeouts;
+mod workload;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
+use std::fs;
 use std::path::{self, PathBuf};
 use std::time::Duration;
 use std::{fmt, fs};
 
-use anyhow::{Context as _, bail};
-use node::board::Board;
+use anyhow::Context as _;
 use node::clock;
-use node::control::controller_end::{Incoming, Links};
-use node::control::{
-    Captured, Entry, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION,
-};
+use node::control::ToNode;
+use node::control::controller_end::Links;
 use replication::NodeId;
-use replication::event::StoreEvent;
-use replication::protocol::Shortfall;
-use schema::identity::{self, Identity, Issue};
+use replication::net::transport::identity::CLIENT;
+use schema::identity::Identity;
 use schema::plan::{PlacementKind, Trial};
 use schema::results::{MODEL, QuorumLoss};
 use schema::units::{nanoseconds, show_ns};
-use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 use transport::identity::CLIENT;
 
 use self::clocks::ClockBook;
+use self::incarnations::Incarnations;
 use self::leaderless::LeaderlessSpans;
+use self::requests::Requests;
+use self::roster::Roster;
+pub use self::setup::Setup;
+use self::stores::Stores;
 use self::timeline::Timeline;
 pub(crate) use self::timeouts::Awake;
 pub use self::timeouts::Timeouts;
+pub use self::workload::{Ending, Step, Stop, Workload, carry_out};
 use crate::cluster::{Cluster, list};
 use crate::host::machine::Machine;
 use crate::place::Placement;
 use crate::progress::Progress;
-use crate::record::{
-    AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Outcome, OwnerGuard, Recorder, RunSummary,
-    make_folder,
-};
+use crate::record::{CaptureBook, ControllerEvent, Failovers, Manifest, OwnerGuard, Recorder, make_folder};
 use crate::store::disk::{self, Folder};
-use crate::store::volume::Volume;
 
 /// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);
-const STATUS_INTERVAL: Duration = Duration::from_secs(5);
-/// After a node's output stream ends, the controller waits up to `REAP_TIMEOUT` for its process to exit, and
-/// checks every `REAP_INTERVAL`.
-const REAP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the controller checks whether a process has exited, after its output stream has ended.
 const REAP_INTERVAL: Duration = Duration::from_millis(1);
-
-/// A signal that ends the run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stop {
-    /// SIGINT.
-    Interrupt,
-    /// SIGTERM.
-    Terminate,
-}
-
-impl Stop {
-    /// Returns the outcome of a run that this signal has stopped.
-    #[must_use]
-    pub fn outcome(self) -> Outcome {
-        match self {
-            Self::Interrupt => Outcome::Interrupted,
-            Self::Terminate => Outcome::Terminated,
-        }
-    }
-}
-
-impl fmt::Display for Stop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Interrupt => "SIGINT",
-            Self::Terminate => "SIGTERM",
-        })
-    }
-}
-
-/// Everything a run needs, validated.
-#[derive(Debug)]
-pub struct Setup {
-    pub trial: Trial,
-    /// The results folder of the run that this one resumes.
-    pub resumed_from: Option<PathBuf>,
-    /// The last round that earlier runs finished, or 0.
-    pub rounds_before: u64,
-    /// The command line, as it was given.
-    pub command: String,
-    /// Creates the nodes' credentials.
-    pub issue: Issue,
-    pub timeouts: Timeouts,
-}
-
-impl Setup {
-    /// Creates the setup of a new run. `command` is its command line.
-    #[must_use]
-    pub fn new(trial: Trial, command: String) -> Self {
-        let timeouts = Timeouts::of(&trial.plan);
-        let simulated = trial.plan.placement == PlacementKind::Simulated;
-        Self {
-            trial,
-            resumed_from: None,
-            rounds_before: 0,
-            command,
-            issue: if simulated { identity::none } else { identity::issue },
-            timeouts,
-        }
-    }
-}
-
-/// The workload-specific part of a run.
-pub trait Workload {
-    /// The contents of summary.json.
-    type Summary: AnySummary + Serialize + AsMut<RunSummary>;
-
-    /// Starts the nodes and monitors them until the run is over.
-    ///
-    /// # Errors
-    /// If the run cannot continue.
-    fn follow(&mut self, run: &mut Controller) -> impl Future<Output = anyhow::Result<Ending>>;
-
-    /// Builds the summary. Called while the nodes are still running.
-    fn summary(&mut self, run: &Controller, ending: &Ending) -> Self::Summary;
-
-    /// Adds the figures from the nodes' final statuses, and writes the workload's own tables.
-    ///
-    /// # Errors
-    /// If something cannot be written.
-    fn finish(&mut self, run: &Controller, summary: &mut Self::Summary) -> anyhow::Result<()>;
-}
-
-/// Why a run ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
-    Completed,
-    /// Too few nodes are alive for anything more to be acknowledged.
-    TooFewNodes(Shortfall),
-    Failed(String),
-    /// The user stopped the run with a signal.
-    Stopped(Stop),
-}
-
-/// The result of one controller step.
-#[derive(Debug)]
-pub enum Step {
-    Stop(Stop),
-    /// A node event, which the controller has already processed.
-    Event {
-        node: NodeId,
-        /// When the event happened, on the controller's clock.
-        at_ns: u64,
-        event: Box<NodeEvent>,
-    },
-    /// Nothing happened that the workload has to react to.
-    Nothing,
-}
-
-/// Runs `workload` on the controller `run` until it ends, and writes the results.
-///
-/// # Errors
-/// If the manifest cannot be written. A failed run is reported in the summary, not as an error.
-pub async fn carry_out<W: Workload>(mut run: Controller, mut workload: W) -> anyhow::Result<W::Summary> {
-    let ending = workload.follow(&mut run).await;
-    let ending = ending.unwrap_or_else(|error| Ending::Failed(format!("{error:#}")));
-    run.conclude(workload, ending).await
-}
 
 /// Creates the results folder of a trial, and opens its stores. The first manifest can then name
 /// the stores, so a run that is killed at any later point can be resumed.
@@ -223,12 +117,7 @@ pub struct Controller {
     pub(crate) recorder: Recorder,
     pub(crate) progress: Progress,
     pub(crate) placement: Box<dyn Placement>,
-    /// The locked store folder. The lock is held until all nodes have exited.
-    folder: Option<Folder>,
-    /// The file system of each node's store, if the run has a `power-cycle`.
-    volumes: BTreeMap<NodeId, Volume>,
-    /// Nodes that a `power-cycle` has struck, until they restart.
-    unpowered: BTreeSet<NodeId>,
+    stores: Stores,
     /// The output file for the trained model.
     model: Option<PathBuf>,
     stops: mpsc::Receiver<Stop>,
@@ -237,44 +126,20 @@ pub struct Controller {
     pub(crate) cluster: Cluster,
     pub(crate) timeline: Timeline,
     pub(crate) leaderless: LeaderlessSpans,
-    /// Nodes whose current process has sent `Hello`, the first message of the control protocol.
-    introduced: BTreeSet<NodeId>,
-    /// Nodes whose stream has ended, with the deadline for their process to exit.
-    reaping: BTreeMap<NodeId, Instant>,
-    /// When killed nodes are started again.
-    restarting: BTreeMap<NodeId, Instant>,
-    /// Killed nodes whose store is deleted before they start again.
-    to_wipe: BTreeSet<NodeId>,
-    /// How each node entered the cluster, except for the initial members.
-    entries: BTreeMap<NodeId, Entry>,
-    /// When to start replacements for killed nodes that lost their state.
-    pub(crate) replacing: BTreeMap<NodeId, Instant>,
-    /// Unused node ids, for nodes that replace a node that lost its state.
-    spares: VecDeque<NodeId>,
-    /// Nodes that were killed by a fault.
-    affected: BTreeSet<NodeId>,
+    incarnations: Incarnations,
+    roster: Roster,
     /// Power-off commands in progress.
     power_cuts: JoinSet<inject::Cut>,
     faults_injected: u64,
     /// The step that took the quorum, for as long as the cluster has none.
     pub(crate) quorum_loss: Option<QuorumLoss>,
-    /// How many nodes have left the cluster on request.
-    leavers: u64,
-    /// The nodes that were asked to leave, and have not reported the outcome.
-    leaving: BTreeSet<NodeId>,
     clocks: ClockBook,
-    pub(crate) requests: u64,
+    pub(crate) requests: Requests,
     captures: CaptureBook,
     pub(crate) failovers: Failovers,
     started: Instant,
-    /// When nodes were last asked for their status.
-    asked: Instant,
-    /// The time of the last fault before which the nodes were asked for their status.
-    asked_before_ns: Option<u64>,
     /// How long it took until all nodes were ready.
     pub(crate) start_ns: Option<u64>,
-    /// Set once nodes were asked to finish, so their exits are expected.
-    ending: bool,
     /// Dropped last, when the nodes have exited and their volumes are unmounted.
     _owner: OwnerGuard,
 }
@@ -319,43 +184,29 @@ impl Controller {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-        let plan = &trial.plan;
         Ok(Self {
             cluster,
             timeline: Timeline::of(&trial),
-            entries: BTreeMap::new(),
-            replacing: BTreeMap::new(),
-            spares: plan.spare_nodes().into(),
+            roster: Roster::new(trial.plan.spare_nodes()),
             links: Links::default(),
             leaderless: LeaderlessSpans::default(),
-            introduced: BTreeSet::new(),
-            reaping: BTreeMap::new(),
-            restarting: BTreeMap::new(),
-            to_wipe: BTreeSet::new(),
-            affected: BTreeSet::new(),
+            incarnations: Incarnations::default(),
             power_cuts: JoinSet::new(),
             faults_injected: 0,
             quorum_loss: None,
-            leavers: 0,
-            leaving: BTreeSet::new(),
             clocks: ClockBook::default(),
-            requests: 0,
+            requests: Requests::new(Instant::now()),
             captures: CaptureBook::default(),
             failovers: Failovers::default(),
             started: Instant::now(),
-            asked: Instant::now(),
-            asked_before_ns: None,
             start_ns: None,
-            ending: false,
             _owner: owner,
             trial,
             identities,
             timeouts,
             manifest,
             recorder,
-            folder,
-            volumes,
-            unpowered: BTreeSet::new(),
+            stores: Stores::new(folder, volumes),
             model: model.transpose()?,
             progress,
             placement,
@@ -389,9 +240,7 @@ impl Controller {
 
     /// Starts the initial members.
     pub(crate) fn start_nodes(&mut self) -> anyhow::Result<()> {
-        if let Some(folder) = &self.folder {
-            folder.make_stores(&self.trial.plan)?;
-        }
+        self.stores.create(&self.trial.plan)?;
         let nodes = self.trial.plan.initial_members();
         self.progress.note(&self.trial.plan.describe_server());
         let count = nodes.len();
@@ -430,146 +279,14 @@ impl Controller {
                 self.carry_out(actions)?;
             }
             () = inject::until(status_ns) => {
-                self.asked_before_ns = next_ns;
+                self.requests.asked_before(next_ns);
                 self.ask_all();
             }
             Some(cut) = self.power_cuts.join_next() => self.power_is_cut(cut?)?,
             Some((node, incoming)) = self.links.next() => return self.take(node, incoming),
-            () = sleep(REAP_INTERVAL), if !self.reaping.is_empty() => {}
+            () = sleep(REAP_INTERVAL), if !self.incarnations.reaping().is_empty() => {}
         }
         Ok(Step::Nothing)
-    }
-
-    fn take(&mut self, node: NodeId, incoming: Incoming) -> anyhow::Result<Step> {
-        match incoming {
-            Incoming::Message(FromNode::Hello { version, pid }) => {
-                tracing::debug!("node {node} is process {pid}");
-                self.greet(node, version)?;
-            }
-            Incoming::Message(FromNode::Event { at_ns: node_ns, event }) => {
-                let at_ns = self.on_controller_clock(node, node_ns);
-                self.event(node, at_ns, node_ns, &event)?;
-                return Ok(Step::Event { node, at_ns, event: Box::new(event) });
-            }
-            Incoming::Message(FromNode::Status(status)) => self.cluster.status(node, *status),
-            Incoming::Message(FromNode::Clock { request_id, at_ns }) => {
-                self.clock(node, request_id, at_ns)?
-            }
-            Incoming::Message(FromNode::Capture(mut captured)) => {
-                let interval = &mut captured.interval;
-                interval.from_ns = self.on_controller_clock(node, interval.from_ns);
-                interval.until_ns = self.on_controller_clock(node, interval.until_ns);
-                self.captured(node, &captured)?;
-            }
-            Incoming::Message(FromNode::Signalled { signal, at_ns }) => {
-                let at_ns = self.on_controller_clock(node, at_ns);
-                tracing::debug!("node {node} was sent {signal:?}");
-                if signal != Signal::Continue {
-                    self.failovers.reached(at_ns, node);
-                }
-                if signal == Signal::Kill {
-                    self.leaderless.reached(at_ns, node);
-                }
-            }
-            Incoming::Message(FromNode::Board { board, throttled }) => self.board(node, *board, throttled),
-            Incoming::Unreadable(reason) => {
-                self.progress.warn(&format!("node {node} sent an invalid message: {reason}"));
-                self.recorder.controller_event(&ControllerEvent::UnreadableLine { target: node, reason })?;
-            }
-            Incoming::Gone => {
-                self.links.close(node);
-                self.reaping.insert(node, Instant::now() + REAP_TIMEOUT);
-                self.reap()?;
-            }
-        }
-        Ok(Step::Nothing)
-    }
-
-    fn greet(&mut self, node: NodeId, version: u32) -> anyhow::Result<()> {
-        if version != VERSION {
-            bail!("node {node} speaks version {version} of the control protocol, not {VERSION}");
-        }
-        if !self.introduced.insert(node) {
-            bail!("node {node} introduced itself twice");
-        }
-        if self.placement.shares_clock() {
-            // Send the clock probe before the start command, because a starting node is too busy to respond
-            // promptly.
-            self.probe_clock(node);
-            self.order_start(node)
-        } else {
-            self.compare_clock_first(node);
-            Ok(())
-        }
-    }
-
-    /// Sends the start command to a node that has sent `Hello`, followed by any network faults that are
-    /// already active.
-    fn order_start(&mut self, node: NodeId) -> anyhow::Result<()> {
-        let start = Start {
-            version: VERSION,
-            node,
-            plan: self.plan_for(node),
-            identity: self.identity(node)?,
-            peers: self.peers(),
-            entry: self.entry(node),
-            bootstrap: Default::default(),
-            model: self.model.clone(),
-        };
-        self.links.send(node, ToNode::Start(Box::new(start)));
-
-        let impair = self.timeline.impairment(node);
-        // The simulated network remembers the faults of a node's last incarnation, which may have ended since.
-        if impair != Impair::default() || self.has_injected() {
-            self.links.send(node, ToNode::Impair(impair));
-        }
-        Ok(())
-    }
-
-    fn board(&mut self, node: NodeId, board: Board, throttled: bool) {
-        if let Some(throttles) = self.manifest.board(node, board, throttled) {
-            self.progress.warn(&throttles);
-        }
-    }
-
-    fn captured(&mut self, node: NodeId, captured: &Captured) -> anyhow::Result<()> {
-        self.recorder.captured(node, captured)?;
-        if let Some(failure) = &captured.interval.failure {
-            self.progress.warn(&format!("the capture of node {node} ended: {failure}"));
-        }
-        self.captures.captured(node, captured);
-        Ok(())
-    }
-
-    /// Records an event of `node`, updates the controller's view of the cluster, and injects any faults that
-    /// the event triggers. `at_ns` is the event's time on the controller's clock, and `node_ns` its time on
-    /// the reporting node's clock.
-    fn event(&mut self, node: NodeId, at_ns: u64, node_ns: u64, event: &NodeEvent) -> anyhow::Result<()> {
-        self.recorder.node_event(node, at_ns, node_ns, event)?;
-        let aggregator = self.cluster.aggregator;
-        self.cluster.observe(node, event);
-        self.failovers.observe(at_ns, node, event);
-        match event {
-            NodeEvent::Federated(event) => self.leaderless.observe(at_ns, event),
-            NodeEvent::Store(StoreEvent::TransferringLeadership { epoch, .. }) => {
-                self.leaderless.transfers_leadership(at_ns, *epoch);
-            }
-            NodeEvent::Store(StoreEvent::LeadershipTransferFailed { epoch, .. }) => {
-                self.leaderless.keeps_leadership(*epoch);
-            }
-            NodeEvent::Node(Lifecycle::Left) => self.left(node)?,
-            NodeEvent::Node(Lifecycle::LeaveFailed { reason }) => self.stays(node, reason),
-            _ => {}
-        }
-
-        self.note_if_ready()?;
-        self.progress.event(node, event, &self.cluster, aggregator);
-        // No faults are injected after the job is over.
-        if !(self.cluster.completed || self.cluster.is_over()) {
-            let actions = self.timeline.observe(clock::monotonic_ns(), node, event);
-            self.carry_out(actions)?;
-        }
-        Ok(())
     }
 
     /// Records the time at which all live nodes are ready, unless the run is already over.
@@ -578,8 +295,7 @@ impl Controller {
             return Ok(());
         }
         // A power cut is to strike the job's writes, and not the installation of a store.
-        let mut powered = self.volumes.iter().filter(|(node, _)| !self.unpowered.contains(node));
-        powered.try_for_each(|(_, volume)| volume.flush())?;
+        self.stores.flush()?;
 
         let start_ns = nanoseconds(self.started.elapsed());
         self.start_ns = Some(start_ns);
@@ -593,7 +309,7 @@ impl Controller {
     /// Marks nodes as gone once both their stream and their process have ended. Kills a process that outlives
     /// its stream for too long.
     fn reap(&mut self) -> anyhow::Result<()> {
-        for (node, deadline) in self.reaping.clone() {
+        for (node, deadline) in self.incarnations.reaping().clone() {
             let how = match self.placement.ended(node) {
                 Some(how) => how,
                 None if Instant::now() < deadline => continue,
@@ -602,17 +318,17 @@ impl Controller {
                     "closed its control stream; killed".into()
                 }
             };
-            self.reaping.remove(&node);
+            self.incarnations.reaped(node);
             self.gone(node, how)?;
         }
         Ok(())
     }
 
     fn gone(&mut self, node: NodeId, how: String) -> anyhow::Result<()> {
-        let expected = self.ending || self.affected.contains(&node) || self.cluster.has_departed(node);
+        let expected = self.incarnations.expects_exit(node) || self.cluster.has_departed(node);
         self.timeline.died(node);
         self.failovers.gone(node);
-        if self.restarting.contains_key(&node) && !self.ending {
+        if self.incarnations.will_restart(node) {
             self.cluster.record_pending_restart(node, how.clone());
         } else {
             self.cluster.gone(node, how.clone(), expected);
@@ -625,12 +341,12 @@ impl Controller {
         }
 
         self.recorder.controller_event(&ControllerEvent::NodeGone { target: node, how, expected })?;
-        if self.cluster.has_departed(node) && !self.ending {
+        if self.cluster.has_departed(node) && !self.incarnations.is_finishing() {
             self.send_members(None);
         }
         // The node may have been the last one that was still starting. If its exit was expected, the cluster
         // is ready now. An unexpected exit must fail the startup instead.
-        if expected && !self.ending {
+        if expected && !self.incarnations.is_finishing() {
             self.note_if_ready()?;
         }
         Ok(())
@@ -647,7 +363,7 @@ impl Controller {
         }
         self.progress.update(&self.cluster);
         // No periodic status requests in election runs, because they could delay an election.
-        let due = !self.trial.plan.is_idle() && self.asked.elapsed() >= STATUS_INTERVAL;
+        let due = !self.trial.plan.is_idle() && self.requests.is_status_due(Instant::now());
         if self.cluster.completed || due {
             self.ask_all();
         }
@@ -667,10 +383,9 @@ impl Controller {
 
     /// Requests every node's status.
     pub(crate) fn ask_all(&mut self) {
-        self.asked = Instant::now();
-        self.requests += 1;
+        let request_id = self.requests.ask_status(Instant::now());
         for node in self.cluster.running().into_iter().filter(|node| !self.timeline.is_stopped(*node)) {
-            self.links.send(node, ToNode::Status { request_id: self.requests });
+            self.links.send(node, ToNode::Status { request_id });
         }
     }
 

@@ -11,7 +11,7 @@ impl Controller {
     /// Returns the nodes that can vote and acknowledge writes now, in ascending order.
     fn available(&self) -> Vec<NodeId> {
         let mut nodes = self.cluster.with_store();
-        nodes.retain(|node| !self.affected.contains(node) && !self.timeline.is_disabled(*node));
+        nodes.retain(|node| !self.incarnations.is_killed(*node) && !self.timeline.is_disabled(*node));
         nodes
     }
 

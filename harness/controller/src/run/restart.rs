@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use replication::NodeId;
 use schema::fault::{Fault, Kind, When, Who};
-use schema::plan::Plan;
 use tokio::time::Instant;
 
 use super::Controller;
@@ -19,14 +18,17 @@ impl Controller {
     /// Schedules the restart of a killed node. It keeps its id if its store is on disk, and is replaced by a
     /// new node otherwise.
     pub(super) fn schedule_restart(&mut self, node: NodeId, after: Duration) {
-        let remembers = self.trial.plan.disk.is_some();
-        let waiting = if remembers { &mut self.restarting } else { &mut self.replacing };
-        waiting.insert(node, Instant::now() + after);
+        let at = Instant::now() + after;
+        if self.trial.plan.disk.is_some() {
+            self.incarnations.restart_at(node, at);
+        } else {
+            self.roster.replace_at(node, at);
+        }
     }
 
     /// Kills `node` and keeps it down until [`start_again`](Self::start_again) is called.
     pub(crate) fn kill_until_restarted(&mut self, node: NodeId) -> anyhow::Result<()> {
-        self.restarting.insert(node, Instant::now() + NEVER);
+        self.incarnations.restart_at(node, Instant::now() + NEVER);
         self.inject(
             Fault { kind: Kind::Kill, who: Who::Node(node), when: When::Time(0), lasts_ns: None },
             &[node],
@@ -35,27 +37,24 @@ impl Controller {
 
     /// Makes all pending restarts due now.
     pub(crate) fn expedite_restarts(&mut self) {
-        let now = Instant::now();
-        self.restarting.values_mut().for_each(|at| *at = now.min(*at));
+        self.incarnations.expedite_restarts(Instant::now());
     }
 
     /// Restarts a killed node as soon as its old process has exited.
     pub(crate) fn start_again(&mut self, node: NodeId) {
-        self.restarting.insert(node, Instant::now());
+        self.incarnations.restart_at(node, Instant::now());
     }
 
     /// Restarts the nodes whose downtime is over.
     pub(super) fn restart_due_nodes(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
-        let due = |node: &NodeId| self.restarting.get(node).is_some_and(|at| *at <= now);
+        let due = |node: &NodeId| self.incarnations.is_restart_due(*node, now);
         // Restart only nodes whose old process has exited, because that process holds the sockets and the
         // lock on the store.
         let due: Vec<NodeId> = self.cluster.restarting().into_iter().filter(due).collect();
         for node in due {
             self.prepare_restart(node)?;
-            self.restarting.remove(&node);
-            self.affected.remove(&node);
-            self.introduced.remove(&node);
+            self.incarnations.restarted(node);
             self.timeline.returned(node);
             let incarnation = self.cluster.returned(node);
             self.launch(node, incarnation)?;
@@ -66,34 +65,11 @@ impl Controller {
 
     /// Restores the power of `node` or wipes its store, as its fault requires.
     fn prepare_restart(&mut self, node: NodeId) -> anyhow::Result<()> {
-        if self.unpowered.remove(&node) {
-            self.volumes[&node].restore_power()?;
-            if self.trial.plan.system().is_some() {
-                self.impair()?;
-            }
+        let had_no_power = self.stores.restore_power(node)?;
+        if had_no_power && self.trial.plan.system().is_some() {
+            self.impair()?;
         }
-        if self.to_wipe.remove(&node)
-            && let Some(disk) = &self.trial.plan.disk
-        {
-            match self.volumes.get(&node) {
-                Some(volume) => volume.wipe()?,
-                None => self.placement.wipe(node, disk)?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the plan to send to `node`. If the node has a volume, the plan puts its store's files there. An
-    /// external system uses that folder anyway.
-    pub(super) fn plan_for(&self, node: NodeId) -> Plan {
-        let mut plan = self.trial.plan.clone();
-        if self.volumes.contains_key(&node)
-            && plan.system().is_none()
-            && let Some(disk) = &mut plan.disk
-        {
-            disk.dir = disk.folder(node);
-        }
-        plan
+        self.stores.wipe_if_due(node, &self.trial.plan, &mut *self.placement)
     }
 
     /// Cancels pending restarts at the end of the run.

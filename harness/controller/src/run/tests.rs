@@ -6,9 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use node::control::node_end::{self, Command, Outbox};
-use node::control::{HeldCheckpoint, Status};
-use replication::event::StoreEvent;
-use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot};
+use node::control::{FromNode, HeldCheckpoint, Lifecycle, NodeEvent, Start, Status, VERSION};
+use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
 use schema::plan::Durability;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Barrier;
@@ -23,8 +22,7 @@ use crate::workload::federated::Federated;
 /// Number of 10 ms steps in a fake round. A round must be long enough for a kill to arrive in its middle.
 const ROUND_STEPS: u32 = 5;
 
-/// Number of rounds for tests that inject a fault in the middle of a round. There are many, so that the
-/// controller catches at least one round in progress, even on a busy machine.
+/// Number of rounds for tests that inject a fault in the middle of a round.
 const ROUNDS_WITH_A_MIDDLE: u64 = 40;
 
 /// Rounds in the run whose power-off command fails.
@@ -301,7 +299,19 @@ impl Ran {
     }
 }
 
-async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> Ran {
+fn in_virtual_time<T>(future: impl Future<Output = T>) -> T {
+    let future = Box::pin(future);
+    node::simulation::block_on(std::env::var("SEEDX").map_or(1, |s| s.parse().unwrap()), async {
+        Ok(future.await)
+    })
+    .unwrap()
+}
+
+fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> Ran {
+    in_virtual_time(run(fakes, rounds, faults, stop))
+}
+
+async fn run(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> Ran {
     let dir = tempfile::tempdir().unwrap();
     let mut plan = schema::example::plan(fakes.size as u64);
     let job = schema::example::job(&mut plan);
@@ -309,10 +319,7 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     job.min_fit_clients = fakes.min_fit_clients;
     let job = job.clone();
     let faults = faults.iter().map(|text| text.parse().unwrap()).collect();
-    // With misbehaving nodes the test always waits for a timeout, so keep it short. Otherwise allow enough
-    // time for a busy machine.
-    let within = if fakes.stuck || !fakes.quirks.is_empty() { 700 } else { 10_000 };
-    let within = Duration::from_millis(within);
+    let within = Duration::from_millis(700);
     let setup = Setup {
         resumed_from: None,
         rounds_before: 0,
@@ -341,9 +348,9 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     Ran { summary, _dir: dir, world }
 }
 
-#[tokio::test]
-async fn a_run_completes_and_every_file_is_written() {
-    let ran = ran(Fakes::new(4), 3, &[], None).await;
+#[test]
+fn a_run_completes_and_every_file_is_written() {
+    let ran = ran(Fakes::new(4), 3, &[], None);
     let summary = &ran.summary;
     assert_eq!(
         (summary.run.outcome, summary.run.exit_code),
@@ -376,11 +383,12 @@ async fn a_run_completes_and_every_file_is_written() {
 
 /// Each of the two fake power-off commands waits for the other, so the test passes only if they run
 /// concurrently.
-#[tokio::test]
-async fn power_cuts_run_concurrently_while_the_run_continues() {
+#[test]
+fn power_cuts_run_concurrently_while_the_run_continues() {
     let faults = ["power-off@node:4,round:2", "power-off@node:5,round:2"];
-    let ran = Box::pin(ran(Fakes::new(5), 4, &faults, None));
-    let ran = tokio::time::timeout(Duration::from_secs(60), ran).await.expect("one waits for the other");
+    let running =
+        async { tokio::time::timeout(Duration::from_secs(60), run(Fakes::new(5), 4, &faults, None)).await };
+    let ran = in_virtual_time(running).expect("one waits for the other");
     let summary = &ran.summary;
     assert_eq!(summary.run.outcome, Outcome::Completed, "{}", summary.run.message);
     assert_eq!(
@@ -389,10 +397,10 @@ async fn power_cuts_run_concurrently_while_the_run_continues() {
     );
 }
 
-#[tokio::test]
-async fn a_run_whose_power_cut_fails_after_the_last_round_is_not_completed() {
+#[test]
+fn a_run_whose_power_cut_fails_after_the_last_round_is_not_completed() {
     let fakes = Fakes { plug_fails: true, ..Fakes::new(3) };
-    let ran = ran(fakes, ROUNDS_WITH_A_PLUG, &["power-off@node:3,round:2"], None).await;
+    let ran = ran(fakes, ROUNDS_WITH_A_PLUG, &["power-off@node:3,round:2"], None);
     let summary = &ran.summary;
     assert_eq!((summary.run.outcome, summary.run.exit_code), (Outcome::Failed, 1), "{}", summary.run.message);
     assert!(summary.run.message.ends_with("plug failed (exit code 1)"), "{}", summary.run.message);
@@ -404,10 +412,10 @@ async fn a_run_whose_power_cut_fails_after_the_last_round_is_not_completed() {
     ran.assert_nothing_is_left();
 }
 
-#[tokio::test]
-async fn the_job_completes_after_two_aggregators_are_killed_in_a_row() {
+#[test]
+fn the_job_completes_after_two_aggregators_are_killed_in_a_row() {
     let faults = ["kill@aggregator,round:2", "kill@aggregator,round:2"];
-    let ran = ran(Fakes::new(5), 4, &faults, None).await;
+    let ran = ran(Fakes::new(5), 4, &faults, None);
     let summary = &ran.summary;
     assert_eq!(summary.run.outcome, Outcome::Completed, "{}", summary.run.message);
     assert_eq!(
@@ -427,9 +435,9 @@ async fn the_job_completes_after_two_aggregators_are_killed_in_a_row() {
     assert!(events.contains("\"target\":1,\"how\":\"killed\",\"expected\":true"), "{events}");
 }
 
-#[tokio::test]
-async fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
-    let ran = ran(Fakes::new(4), 9, &["kill@worker,round:2", "kill@aggregator,round:3"], None).await;
+#[test]
+fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
+    let ran = ran(Fakes::new(4), 9, &["kill@worker,round:2", "kill@aggregator,round:3"], None);
     let summary = &ran.summary;
     assert_eq!(
         (summary.run.outcome, summary.run.exit_code),
@@ -455,10 +463,10 @@ async fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
     ran.assert_nothing_is_left();
 }
 
-#[tokio::test]
-async fn with_too_few_workers_for_a_round_the_run_ends() {
+#[test]
+fn with_too_few_workers_for_a_round_the_run_ends() {
     let fakes = Fakes { min_fit_clients: 3, ..Fakes::new(5) };
-    let ran = ran(fakes, 9, &["kill@worker,round:2", "kill@worker,round:3"], None).await;
+    let ran = ran(fakes, 9, &["kill@worker,round:2", "kill@worker,round:3"], None);
     let summary = &ran.summary;
     assert_eq!(
         (summary.run.outcome, summary.run.exit_code),
@@ -472,9 +480,9 @@ async fn with_too_few_workers_for_a_round_the_run_ends() {
     ran.assert_nothing_is_left();
 }
 
-#[tokio::test]
-async fn a_node_that_cannot_start_fails_the_run_with_its_error() {
-    let ran = ran(Fakes::new(3).with(2, Quirk::FailsToStart), 2, &[], None).await;
+#[test]
+fn a_node_that_cannot_start_fails_the_run_with_its_error() {
+    let ran = ran(Fakes::new(3).with(2, Quirk::FailsToStart), 2, &[], None);
     let message = &ran.summary.run.message;
     assert_eq!((ran.summary.run.outcome, ran.summary.run.exit_code), (Outcome::Failed, 1));
     assert!(message.contains("node 2 exited during startup: cannot bind 127.0.0.12:5000; see "), "{message}");
@@ -482,11 +490,11 @@ async fn a_node_that_cannot_start_fails_the_run_with_its_error() {
     ran.assert_nothing_is_left();
 }
 
-#[tokio::test]
-async fn a_node_that_is_never_ready_is_named() {
+#[test]
+fn a_node_that_is_never_ready_is_named() {
     let mut fakes = Fakes::new(3).with(3, Quirk::NeverReady);
     fakes.stuck = true;
-    let ran = ran(fakes, 2, &[], None).await;
+    let ran = ran(fakes, 2, &[], None);
     assert!(
         ran.summary.run.message.starts_with("node 3 not ready after 700 ms"),
         "{}",
@@ -494,31 +502,31 @@ async fn a_node_that_is_never_ready_is_named() {
     );
 }
 
-#[tokio::test]
-async fn a_stalled_run_reports_the_last_state_of_every_node() {
+#[test]
+fn a_stalled_run_reports_the_last_state_of_every_node() {
     let mut fakes = Fakes::new(3);
     fakes.stuck = true;
-    let ran = ran(fakes, 2, &[], None).await;
+    let ran = ran(fakes, 2, &[], None);
     let message = &ran.summary.run.message;
     assert!(message.starts_with("the job made no progress for 700 ms"), "{message}");
     assert!(message.contains("\n  nodes 1, 2, 3: alive, last event: ready"), "{message}");
 }
 
-#[tokio::test]
-async fn a_node_that_does_not_show_the_final_checkpoint_is_named() {
-    let ran = ran(Fakes::new(3).with(2, Quirk::Lags), 2, &[], None).await;
+#[test]
+fn a_node_that_does_not_show_the_final_checkpoint_is_named() {
+    let ran = ran(Fakes::new(3).with(2, Quirk::Lags), 2, &[], None);
     let message = &ran.summary.run.message;
     assert_eq!(ran.summary.run.outcome, Outcome::Failed);
     assert!(message.starts_with("node 2 still lacked the final checkpoint after 700 ms"), "{message}");
 }
 
 /// The nodes keep the model of epoch 1@1. A rival with a higher epoch loses if it dies with its model.
-#[tokio::test]
-async fn if_two_aggregators_complete_the_job_the_surviving_model_is_reported() {
+#[test]
+fn if_two_aggregators_complete_the_job_the_surviving_model_is_reported() {
     let rivals = [(0, 2), (1, 0), (2, 2)].map(|(counter, node)| Epoch { counter, node: NodeId(node) });
     for (rival, rival_is_first) in rivals.into_iter().flat_map(|rival| [(rival, false), (rival, true)]) {
         let fakes = Fakes { rival: Some(rival), rival_is_first, ..Fakes::new(3) };
-        let ran = ran(fakes, 2, &[], None).await;
+        let ran = ran(fakes, 2, &[], None);
 
         let case = format!("rival {rival}, first: {rival_is_first}");
         let summary = &ran.summary;
@@ -530,9 +538,9 @@ async fn if_two_aggregators_complete_the_job_the_surviving_model_is_reported() {
     }
 }
 
-#[tokio::test]
-async fn garbage_and_a_node_that_does_not_finish_are_survived() {
-    let ran = ran(Fakes::new(3).with(1, Quirk::Garbage).with(2, Quirk::Lingers), 2, &[], None).await;
+#[test]
+fn garbage_and_a_node_that_does_not_finish_are_survived() {
+    let ran = ran(Fakes::new(3).with(1, Quirk::Garbage).with(2, Quirk::Lingers), 2, &[], None);
     assert_eq!(ran.summary.run.outcome, Outcome::Completed, "{}", ran.summary.run.message);
     assert!(ran.file("events.jsonl").contains("Segmentation fault"));
     // The killed node's last status still counts.
@@ -541,10 +549,10 @@ async fn garbage_and_a_node_that_does_not_finish_are_survived() {
     ran.assert_nothing_is_left();
 }
 
-#[tokio::test]
-async fn a_signal_ends_the_run_and_keeps_the_results_so_far() {
+#[test]
+fn a_signal_ends_the_run_and_keeps_the_results_so_far() {
     for (stop, code) in [(Stop::Interrupt, 130), (Stop::Terminate, 143)] {
-        let ran = ran(Fakes::new(3), 100_000, &[], Some(stop)).await;
+        let ran = ran(Fakes::new(3), 100_000, &[], Some(stop));
         assert_eq!(ran.summary.run.exit_code, code);
         assert!(ran.file("rounds.csv").lines().count() >= 2);
         assert!(ran.file("manifest.json").contains(&format!("\"exit_code\": {code}")));
@@ -552,23 +560,23 @@ async fn a_signal_ends_the_run_and_keeps_the_results_so_far() {
     }
 }
 
-#[tokio::test]
-async fn a_node_that_dies_without_a_fault_is_counted_and_the_run_continues() {
+#[test]
+fn a_node_that_dies_without_a_fault_is_counted_and_the_run_continues() {
     let fakes = Fakes::new(3);
     let mut killer = fakes.clone();
-    tokio::spawn(async move {
+    let killing = async move {
         tokio::time::sleep(Duration::from_millis(150)).await;
         killer.kill(NodeId(3)).unwrap();
-    });
-    let ran = ran(fakes, 30, &[], None).await;
+    };
+    let (ran, ()) = in_virtual_time(async { tokio::join!(run(fakes, 30, &[], None), killing) });
     assert_eq!(ran.summary.run.outcome, Outcome::Completed, "{}", ran.summary.run.message);
     assert_eq!((ran.summary.run.unexpected_deaths, ran.summary.rounds_finished), (1, 30));
 }
 
-#[tokio::test]
-async fn a_stopped_aggregator_is_replaced_and_resumes_on_schedule_or_at_the_end() {
+#[test]
+fn a_stopped_aggregator_is_replaced_and_resumes_on_schedule_or_at_the_end() {
     for fault in ["stop@aggregator,round:2,for:100ms", "stop@aggregator,round:2"] {
-        let ran = ran(Fakes::new(4), ROUNDS_WITH_A_MIDDLE, &[fault], None).await;
+        let ran = ran(Fakes::new(4), ROUNDS_WITH_A_MIDDLE, &[fault], None);
         let summary = &ran.summary;
         assert_eq!(summary.run.outcome, Outcome::Completed, "{}", summary.run.message);
         assert_eq!(
@@ -583,9 +591,9 @@ async fn a_stopped_aggregator_is_replaced_and_resumes_on_schedule_or_at_the_end(
     }
 }
 
-#[tokio::test]
-async fn every_node_is_told_of_a_partition_and_of_its_end() {
-    let ran = ran(Fakes::new(3), ROUNDS_WITH_A_MIDDLE, &["partition@aggregator,round:2"], None).await;
+#[test]
+fn every_node_is_told_of_a_partition_and_of_its_end() {
+    let ran = ran(Fakes::new(3), ROUNDS_WITH_A_MIDDLE, &["partition@aggregator,round:2"], None);
     assert_eq!(ran.summary.run.outcome, Outcome::Completed, "{}", ran.summary.run.message);
     let told = |node| ran.world.lock().unwrap().impaired[&NodeId(node)].clone();
     assert_eq!(told(1), [vec![(2, 1.0), (3, 1.0)], vec![]]);

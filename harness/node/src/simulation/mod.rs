@@ -35,7 +35,7 @@ use transport::liveness::SimulatedLiveness;
 use workloads::federated::{PooledModels, SizedLearner};
 
 use self::oracle::Oracle;
-pub use self::scheduler::block_on;
+pub use self::scheduler::{IS_REPEATABLE, block_on};
 use crate::control::{Impair, Start, Status};
 use crate::link::{Routes, link_spec};
 

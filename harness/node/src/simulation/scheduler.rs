@@ -9,8 +9,15 @@ use tokio::task::LocalSet;
 use super::Simulation;
 use crate::clock;
 
+/// Whether this build can repeat a simulation from its seed.
+///
+/// tokio draws the first branch of a `select!`, and the order in which a `watch` wakes its receivers. Only with
+/// `--cfg tokio_unstable` can we seed that generator. Otherwise its seed is a hash of a private counter of the process,
+/// so no other means gives the same draws.
+pub const IS_REPEATABLE: bool = cfg!(tokio_unstable);
+
 /// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`, if this
-/// thread has not created a hash map yet and the build has `--cfg tokio_unstable`.
+/// thread has not created a hash map yet and the build [`IS_REPEATABLE`].
 /// The tasks cannot use sockets, processes or signals.
 ///
 /// # Errors

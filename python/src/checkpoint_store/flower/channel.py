@@ -46,8 +46,7 @@ class Channel:
         self._reader = os.fdopen(descriptor, "rb", closefd=False)
         self._writer = os.fdopen(descriptor, "wb", closefd=False)
         self.configs, _ = json.loads(self._reader.readline())
-        # An older daemon has no lender, and must get far enough to report the other version.
-        self._loans = _Loans(self.configs.get("lender", ""))
+        self._loans = _Loans(self.configs["lender"])
         self._sending = threading.Lock()
         self._inbox: SimpleQueue[tuple[Json, Files]] = SimpleQueue()
         threading.Thread(target=self._read, name="checkpoint-store channel", daemon=True).start()

@@ -403,9 +403,9 @@ impl Federated {
                     self.aggregators = 0;
                 }
                 run.ask_all();
-                self.curve.finished(self.job_ns_at(Instant::now()), run.requests);
+                self.curve.finished(self.job_ns_at(Instant::now()), run.requests.last_id());
                 if self.before_fault.is_none() {
-                    self.awaited_totals = Some((run.requests, run.cluster.puts.len() as u64));
+                    self.awaited_totals = Some((run.requests.last_id(), run.cluster.puts.len() as u64));
                 }
             }
             NodeEvent::Federated(Event::Serving { .. }) => self.aggregators += 1,
@@ -520,7 +520,7 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
     plan.backend.shortfall(&membership).or_else(|| {
         plan.shortfall_of_workers(&membership)
             .or_else(|| plan.backend.shortfall_of_holders(&membership))
-            .filter(|_| run.replacing.is_empty() && !run.timeline.awaits_newcomers())
+            .filter(|_| !run.awaits_replacements() && !run.timeline.awaits_newcomers())
     })
 }
 
@@ -616,7 +616,7 @@ fn describe_ending(run: &Controller, job: &Config, ending: &Ending) -> String {
             let mut words = format!("{shortfall}; {}; {}", acknowledged(run), holdings(run));
             words.extend(run.quorum_loss.as_ref().map(|loss| format!("; the quorum was lost {loss}")));
             let could_have_disks = run.trial.plan.backend.description().medium != StorageMedium::Memory;
-            if !run.replacing.is_empty() && could_have_disks {
+            if run.awaits_replacements() && could_have_disks {
                 words.push_str("; a node without a disk needs a quorum to rejoin, so use --durability disk");
             }
             let failed = cluster.unexpectedly_gone().into_iter();

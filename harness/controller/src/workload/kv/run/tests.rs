@@ -128,16 +128,18 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
     (run, service)
 }
 
-/// Faults are scheduled in real time, so this test cannot use a paused clock.
-#[tokio::test]
-async fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
+#[test]
+fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = Idle::default();
     let ends = nodes.ends.clone();
     let faults = [200, 1000, 1800].map(|ms| format!("restart@node:2,time:{ms}ms,after:50ms"));
     let faults = faults.each_ref().map(String::as_str);
-    let (run, service) = serving(dir.path(), nodes, &faults, Duration::from_secs(3));
-    let summary = Box::pin(carry_out(run, service)).await.unwrap().run;
+    let running = async {
+        let (run, service) = serving(dir.path(), nodes, &faults, Duration::from_secs(3));
+        Box::pin(carry_out(run, service)).await
+    };
+    let summary = node::simulation::block_on(1, running).unwrap().run;
     assert_eq!((summary.outcome, summary.message.as_str()), (Outcome::Interrupted, "ended by SIGINT"));
     assert_eq!((summary.faults_injected, summary.unexpected_deaths), (3, 0));
     let nodes = std::fs::read_to_string(summary.results.join("nodes.csv")).unwrap();
