@@ -13,7 +13,7 @@ spec:
   parallelism: 2
   # Two pods must not run with the same key.
   podReplacementPolicy: Failed
-  # A pod fails only after `run` has tried the command three times.
+  # A pod counts as failed only after `run` has tried the command three times.
   backoffLimit: 2
   podFailurePolicy:
     rules:
@@ -23,6 +23,9 @@ spec:
       # Deleted: `run` exits with 143 after SIGTERM.
       - action: Ignore
         onExitCodes: {containerName: trainer, operator: In, values: [143]}
+      # Killed. With cgroup v2, running out of memory kills `run` together with the command, so only a new pod can try again.
+      - action: Ignore
+        onExitCodes: {containerName: trainer, operator: In, values: [137]}
   template:
     metadata:
       labels: {app: checkpoint-store, role: trainer}
