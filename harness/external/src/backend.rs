@@ -94,7 +94,7 @@ impl Rules for External {
         if !self.declared().failover && !lowest.iter().all(|node| membership.lives(*node)) {
             return Quorum { of: lowest, what: "nodes", needed: 1, why: QuorumRule::Aggregator };
         }
-        let needed = of.len() - self.declared().tolerates.of(of.len());
+        let needed = of.len() - self.declared().tolerated_losses(of.len());
         Quorum { of, what: "nodes", needed, why: QuorumRule::Majority }
     }
 
@@ -352,13 +352,15 @@ impl Protocol for Node {
     }
 
     fn guarantees(&self) -> Guarantees {
-        let Declared { tolerates, failover, fencing, partition_safe, durable } = self.options.declared();
+        let declared = self.options.declared();
+        let Declared { tolerates, failover, fencing, partition_safe, durable, .. } = declared;
         let nodes = self.context.config.nodes.len();
         let linear = fencing && partition_safe;
-        let tolerated_losses = tolerates.of(nodes) as u32;
+        let replicas = declared.replicas(nodes) as u32;
+        let tolerated_losses = declared.tolerated_losses(nodes) as u32;
         let (acknowledged, quorum) = match tolerates {
             Tolerance::Share(Share::Minority) if linear => {
-                (Guarantee::Majority { of: nodes as u32 }, nodes as u32 - tolerated_losses)
+                (Guarantee::Majority { of: replicas }, replicas - tolerated_losses)
             }
             _ => (Guarantee::Replicas { replicas: tolerated_losses + 1 }, tolerated_losses + 1),
         };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::num::NonZeroUsize;
 use std::path::{self, Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
@@ -84,8 +85,7 @@ impl Default for Tolerance {
 
 impl Tolerance {
     /// Returns the number of tolerated failures in a cluster of `nodes`.
-    #[must_use]
-    pub fn of(self, nodes: usize) -> usize {
+    fn of(self, nodes: usize) -> usize {
         match self {
             Self::Nodes(count) => (count as usize).min(nodes.saturating_sub(1)),
             Self::Share(Share::Minority) => nodes.saturating_sub(1) / 2,
@@ -98,10 +98,27 @@ impl Tolerance {
 #[serde(deny_unknown_fields)]
 pub struct Declared {
     pub tolerates: Tolerance,
+    /// The most nodes that keep a copy. `tolerates` refers to these.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_replicas: Option<NonZeroUsize>,
     pub failover: bool,
     pub fencing: bool,
     pub partition_safe: bool,
     pub durable: bool,
+}
+
+impl Declared {
+    /// Returns how many of a cluster's `nodes` keep a copy.
+    #[must_use]
+    pub fn replicas(self, nodes: usize) -> usize {
+        self.max_replicas.map_or(nodes, |max| nodes.min(max.get()))
+    }
+
+    /// Returns how many of a cluster's `nodes` can fail, whichever they are.
+    #[must_use]
+    pub fn tolerated_losses(self, nodes: usize) -> usize {
+        self.tolerates.of(self.replicas(nodes))
+    }
 }
 
 /// When a system compresses checkpoints.
@@ -358,6 +375,16 @@ mod tests {
         assert!(!differences("etcd", Compression::Off).contains("compress"));
         assert!(differences("etcd", Compression::On).contains("cannot compress"));
         assert!(differences("pysyncobj", Compression::Off).contains("acknowledges it; always compresses"));
+    }
+
+    #[test]
+    fn nodes_without_a_copy_add_no_tolerance() {
+        let tolerated = |name| {
+            let declared = System::built_in(name).unwrap().manifest.guarantees;
+            [3, 5, 7, 10].map(|nodes| declared.tolerated_losses(nodes))
+        };
+        assert_eq!(tolerated("nats"), [1, 2, 2, 2]);
+        assert_eq!(tolerated("etcd"), [1, 2, 3, 4]);
     }
 
     #[test]

@@ -42,8 +42,8 @@ pub async fn run(
     dir: &Path,
     mut report: impl FnMut(&str, &Verdict),
 ) -> anyhow::Result<bool> {
-    let Declared { tolerates, failover, fencing, partition_safe, durable } = system.guarantees();
-    let replicated = tolerates.of(NODES.len()) > 0;
+    let Declared { failover, fencing, partition_safe, durable, .. } = system.guarantees();
+    let replicated = system.guarantees().tolerated_losses(NODES.len()) > 0;
     let fenced = failover && fencing;
     let testbed = Testbed::build(system, dir)?;
     let mut cluster = Cluster::new(system, &testbed)?;

@@ -155,7 +155,7 @@ pub(super) async fn isolated_writer(cluster: &mut Cluster<'_>) -> Result<()> {
     cluster.testbed.speed_up()?;
 
     let guarantees = cluster.guarantees();
-    if guarantees.failover && guarantees.tolerates.of(NODES.len()) > 0 {
+    if guarantees.failover && guarantees.tolerated_losses(NODES.len()) > 0 {
         let successor = cluster.pass_lease(&others(put.writer)).await?;
         let resumed = cluster.read(successor.node).await?;
         cluster.put(SMALL_BYTES).await?;
