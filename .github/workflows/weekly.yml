@@ -14,11 +14,14 @@ concurrency:
 
 jobs:
   step:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, book, wheel, criterion]
+        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, book, wheel, criterion, docker]
+        include:
+          # All other jobs use a fixed version of Rust.
+          - {step: test, rust: stable}
     container:
       image: debian:12
       # As in the gate: tests create namespaces and use the IPv6 loopback address.
@@ -30,24 +33,22 @@ jobs:
         run: |
           apt-get update
           apt-get install --yes --no-install-recommends bzip2 ca-certificates curl gcc git libc6-dev
-          curl --proto '=https' --tlsv1.2 --silent --show-error --fail https://sh.rustup.rs |
-            sh -s -- -y --profile minimal
-          echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
+      - run: .github/prepare-container
+        env:
+          RUST: ${{ matrix.rust }}
       # Valkey, Garage, mdBook and lychee come from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         if: matrix.step == 'entrants' || matrix.step == 'book'
-      # The checkout belongs to another user than the container's, and `book` asks git for its files.
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # The random runs of `soak` start at another seed each time. A failed run prints its seed.
       - run: SOAK_SEED=$((GITHUB_RUN_NUMBER * 1000)) .ci/run ${{ matrix.step }}
         shell: bash
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: matrix.step == 'criterion'
         with:
           name: criterion
           path: target/criterion
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: matrix.step == 'book'
         with:
           name: book
