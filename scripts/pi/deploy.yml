@@ -4,6 +4,8 @@
 #
 # With `-e shards=$PWD/shards` (the output of `harness data shards --inventory boards.ini`), also copies each board's shard of
 # the dataset. Run with `--data /var/lib/harness/shard.tar.gz` to use it.
+#
+# For a binary with the engine `torch`, add `-e libtorch=$LIBTORCH`.
 - name: Deploy the program
   hosts: all
   become: true
@@ -52,6 +54,15 @@
       ansible.builtin.command:
         argv: ["setcap", "cap_net_raw,cap_net_admin=ep", "{{ program }}"]
       when: "'cap_net_raw' not in capabilities.stdout"
+
+    # The program looks there by itself. With capabilities, it would ignore LD_LIBRARY_PATH.
+    - name: Copy libtorch
+      ansible.builtin.copy:
+        src: "{{ libtorch | realpath }}/lib/"
+        dest: /usr/local/lib/harness/
+        mode: "0644"
+        directory_mode: "0755"
+      when: libtorch is defined
 
     - name: Check that the program runs
       ansible.builtin.command:

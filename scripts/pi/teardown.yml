@@ -33,6 +33,7 @@
         state: absent
       loop:
         - "{{ harness_program | default('/usr/local/bin/harness') }}"
+        - /usr/local/lib/harness
         - /var/lib/harness
         - /usr/local/sbin/harness-measuring
         - /etc/default/harness-measuring

@@ -243,7 +243,7 @@ fn a_killed_controller_leaves_no_process_no_namespace_and_no_interface() {
 }
 
 #[test]
-#[ignore = "needs root and iproute2"]
+#[ignore = "needs root, iproute2 and setcap"]
 fn links_have_their_rates_without_root_unless_user_namespaces_are_forbidden() {
     need_root();
     let dir = tempfile::tempdir().unwrap();
@@ -269,17 +269,26 @@ fn links_have_their_rates_without_root_unless_user_namespaces_are_forbidden() {
 
     std::os::unix::fs::chown(dir.path(), Some(65_534), None).unwrap();
     let job = "run --placement netns --nodes 2 --rounds 1 --engine none --json --link uplink_mbit_per_s=2";
-    let mut command = Command::new(&program);
-    command.args(job.split(' ')).current_dir(&dir).env("PATH", "/usr/bin:/bin").uid(65_534).gid(65_534);
-    let run = finished(dir.path(), command.output().unwrap());
-    // The update and the average need a second each.
-    assert!(run.summary["round_ns_median"].as_u64().unwrap() > 1_900_000_000, "{}", run.summary);
+    let assert_has_rates = || {
+        let mut command = Command::new(&program);
+        command.args(job.split(' ')).current_dir(&dir).env("PATH", "/usr/bin:/bin").uid(65_534).gid(65_534);
+        let run = finished(dir.path(), command.output().unwrap());
+        // The update and the average need a second each.
+        assert!(run.summary["round_ns_median"].as_u64().unwrap() > 1_900_000_000, "{}", run.summary);
+    };
+    assert_has_rates();
 
     // A process whose user is not mapped may create no further user namespace.
     let mut command = Command::new("unshare");
     command.arg("--user").arg(&program).args(job.split(' ')).args(["--out", out]);
     let refused = String::from_utf8(command.output().unwrap().stderr).unwrap();
     assert!(refused.contains("cannot create a user namespace") && refused.contains("sudo"), "{refused}");
+
+    // The remedy for captures must not take namespaces away.
+    assert!(
+        Command::new("setcap").arg("cap_net_raw,cap_net_admin=ep").arg(&program).status().unwrap().success()
+    );
+    assert_has_rates();
 }
 
 #[test]

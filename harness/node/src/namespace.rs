@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 
-use rustix::process::{getegid, geteuid};
+use rustix::process::{DumpableBehavior, getegid, geteuid, set_dumpable_behavior};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 /// A network namespace held by this process.
@@ -64,6 +64,9 @@ pub fn enter_user_namespace() -> io::Result<()> {
     // SAFETY: the file descriptors are not unshared.
     unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?;
 
+    // The files in /proc of a program with file capabilities belong to root. It has just lost those capabilities, so
+    // the files need no such protection any more.
+    set_dumpable_behavior(DumpableBehavior::Dumpable)?;
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {gid} 1"))

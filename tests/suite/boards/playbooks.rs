@@ -33,7 +33,9 @@ impl Stage {
         let stage = Self { testbed: Testbed::new(boards), boards, sockets: tempfile::tempdir().unwrap() };
         let testbed = &stage.testbed;
         for host in 1..=boards {
-            for place in ["/usr/local/sbin", "/etc/default", "/var/lib", "/sys/devices/system/cpu"] {
+            for place in
+                ["/usr/local/sbin", "/usr/local/lib", "/etc/default", "/var/lib", "/sys/devices/system/cpu"]
+            {
                 testbed.mount(host, &["-t", "tmpfs", "tmpfs", place]);
             }
         }
@@ -89,7 +91,11 @@ impl Stage {
         let again = self.play("deploy.yml", &deployed);
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
 
-        self.play("deploy.yml", &json!({ "binary": binary, "harness_user": "nobody" }));
+        let libtorch = self.testbed.path("libtorch");
+        fs::create_dir_all(libtorch.join("lib")).unwrap();
+        fs::write(libtorch.join("lib/libc10.so"), "").unwrap();
+        self.play("deploy.yml", &json!({ "binary": binary, "harness_user": "nobody", "libtorch": libtorch }));
+        assert!(self.testbed.relative_to(1, "/usr/local/lib/harness/libc10.so").exists());
         assert_eq!(fs::metadata(self.program(1)).unwrap().uid(), 65_534);
     }
 

@@ -165,6 +165,10 @@ fn ssh_diagnosis(host: &Host, code: Option<i32>, error_output: &str) -> Problem 
             &format!("{program} is for another architecture"),
             "copy the binary for the architecture that `uname -m` prints there".into(),
         ),
+        Some(NOT_FOUND) if error_output.contains("error while loading shared libraries") => means(
+            &format!("{program} lacks a library"),
+            "install it; for libtorch, run scripts/pi/deploy.yml with -e libtorch=$LIBTORCH".into(),
+        ),
         Some(NOT_FOUND) => means(
             &format!("there is no {program}"),
             "copy the binary there, or set harness_program in the inventory".into(),
@@ -237,6 +241,7 @@ mod tests {
                 "there is no /usr/local/bin/harness",
                 "harness_program",
             ),
+            (127, "harness: error while loading shared libraries: libc10.so", "lacks a library", "libtorch="),
             (126, "sh: 1: exec: /usr/local/bin/harness: Permission denied", "cannot be executed", "chmod"),
             (126, "sh: cannot execute binary file: Exec format error", "another architecture", "uname -m"),
             (
