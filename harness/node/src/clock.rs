@@ -1,4 +1,4 @@
-//! Access to the clocks. All measurements use CLOCK_MONOTONIC. UTC is used for folder names and for the
+//! Access to the clocks. Timestamps of measurements use CLOCK_MONOTONIC_RAW. UTC is used for folder names and for the
 //! timestamps in a run's manifest.json.
 
 use std::cell::Cell;
@@ -27,11 +27,14 @@ pub fn virtual_time() -> Option<Duration> {
     BEGAN.get().map(|began| began.elapsed())
 }
 
-/// Returns CLOCK_MONOTONIC in nanoseconds, which all processes of a host share. In a simulation, returns
+/// Returns CLOCK_MONOTONIC_RAW in nanoseconds, which all processes of a host share. In a simulation, returns
 /// virtual time.
+///
+/// NTP does not change the rate of this clock. It does change that of `Instant` and of timers, at times by several percent,
+/// so an offset between the two does not last.
 #[must_use]
 pub fn monotonic_ns() -> u64 {
-    virtual_time().map_or_else(|| nanoseconds(ClockId::Monotonic), units::nanoseconds)
+    virtual_time().map_or_else(|| nanoseconds(ClockId::MonotonicRaw), units::nanoseconds)
 }
 
 /// Returns the CPU time of all threads of this process, in nanoseconds.
@@ -157,8 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn the_monotonic_clock_does_not_go_back() {
-        let first = monotonic_ns();
-        assert!(first > 0 && monotonic_ns() >= first);
+    fn timestamps_come_from_the_clock_that_ntp_does_not_slew() {
+        let raw_ns = || nanoseconds(ClockId::MonotonicRaw);
+        let readings = [raw_ns(), monotonic_ns(), raw_ns()];
+        assert!(readings.is_sorted(), "{readings:?}");
     }
 }

@@ -219,7 +219,6 @@ impl<D: KeyValueStore> Runner<D> {
     /// Runs the load from `begin` until its duration is over.
     pub async fn run(&mut self, begin: Instant) {
         let until = begin + Duration::from_nanos(self.load.duration_ns);
-        let begin_ns = (self.clock)() + begin.saturating_duration_since(Instant::now()).as_nanos() as u64;
         sleep_until(begin).await;
         for nth in 0.. {
             let due = self.load.due(self.client, nth);
@@ -233,7 +232,8 @@ impl<D: KeyValueStore> Runner<D> {
             }
             sleep_until(at).await;
             let (kind, key) = self.generator.next();
-            let intended = due.map(|due| begin_ns + due.as_nanos() as u64);
+            // The clock may run at another rate than the timers, so an offset from the start would drift.
+            let intended = due.map(|_| (self.clock)().saturating_sub(at.elapsed().as_nanos() as u64));
             self.operate(Stage::Load, kind, key, intended).await;
         }
     }
@@ -373,6 +373,19 @@ mod tests {
         assert!(begin.elapsed() <= Duration::from_millis(1600), "{:?}", begin.elapsed());
         let not_begun: u64 = clients.iter().map(Runner::not_begun).sum();
         assert_eq!(log.take().len() as u64 + not_begun, 1000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_that_outruns_the_timers_adds_no_waiting_time() {
+        let load = Load { clients: 1, rate: Some(5.0), ..load() };
+        let log = Log::default();
+        let begin = Instant::now();
+        let clock: Clock = Arc::new(move || begin.elapsed().as_nanos() as u64 / 100 * 101);
+
+        runners(load, vec![Slow], &clock, &log)[0].run(begin).await;
+
+        let latencies_ns: Vec<u64> = log.take().iter().map(Operation::latency_ns).collect();
+        assert_eq!(latencies_ns, [101_000_000; 5]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -25,7 +25,7 @@ pub enum Question {
 #[serde(tag = "answer", rename_all = "snake_case")]
 pub enum Answer {
     Clocks {
-        /// CLOCK_MONOTONIC.
+        /// CLOCK_MONOTONIC_RAW.
         monotonic_ns: u64,
         /// Time since 1970 in UTC.
         utc_ns: u64,

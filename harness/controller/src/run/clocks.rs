@@ -24,7 +24,7 @@ pub(super) const INTERVAL_NS: u64 = 2_000_000_000;
 /// Number of recent clock probes whose results are kept per node. They cover about two minutes.
 const KEPT: usize = 256;
 /// Two clocks are assumed to drift apart by at most 1 ns in this many ns, that is, by 100 ppm. Real quartz
-/// clocks drift less.
+/// clocks drift less, and NTP does not slew the clock that we read.
 const DRIFT_PER_NS: u64 = 10_000;
 
 /// An unanswered probe.

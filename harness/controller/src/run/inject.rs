@@ -229,7 +229,7 @@ impl Controller {
     }
 }
 
-/// Waits until `at_ns` on CLOCK_MONOTONIC, or forever if it is `None`.
+/// Waits until `at_ns` on CLOCK_MONOTONIC_RAW, or forever if it is `None`.
 pub(super) async fn until(at_ns: Option<u64>) {
     match at_ns {
         None => std::future::pending().await,

@@ -58,9 +58,9 @@ impl Settings {
 /// The packet counts of one capture interval, which lasts about a second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interval {
-    /// Start of the interval, on CLOCK_MONOTONIC.
+    /// Start of the interval, on CLOCK_MONOTONIC_RAW.
     pub from_ns: u64,
-    /// End of the interval, on CLOCK_MONOTONIC.
+    /// End of the interval, on CLOCK_MONOTONIC_RAW.
     pub until_ns: u64,
     /// The packets and bytes of this interval, sorted by port and direction. Zero counts are omitted.
     pub counts: Vec<Count>,

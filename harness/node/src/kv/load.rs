@@ -51,7 +51,7 @@ pub enum ClientEvent {
     Connected,
     /// The clients have finished writing the initial entries, even if some writes failed.
     Filled,
-    /// The load starts at this time of CLOCK_MONOTONIC.
+    /// The load starts at this time of CLOCK_MONOTONIC_RAW.
     Begins {
         at_ns: u64,
     },
@@ -87,15 +87,6 @@ pub struct Tally {
     pub failure: Option<String>,
 }
 
-/// The start time of the load.
-#[derive(Debug, Clone, Copy)]
-pub struct Begin {
-    /// The start time as an `Instant`, for setting timers.
-    pub at: Instant,
-    /// The start time in nanoseconds on CLOCK_MONOTONIC.
-    pub at_ns: u64,
-}
-
 /// The stages that the clients of a service go through in a run: connect, fill, load and verify.
 pub trait Stages: Send + 'static {
     /// Number of threads that the clients share.
@@ -108,7 +99,7 @@ pub trait Stages: Send + 'static {
     fn fill(&mut self) -> impl Future<Output = anyhow::Result<()>> + Send;
 
     /// Runs the load. Returns the number of operations that were due but could not be started in time.
-    fn load(&mut self, begin: Begin) -> impl Future<Output = anyhow::Result<u64>> + Send;
+    fn load(&mut self, begin: Instant) -> impl Future<Output = anyhow::Result<u64>> + Send;
 
     /// Verifies `nodes` after the load.
     fn verify(&mut self, nodes: &[NodeId]) -> impl Future<Output = anyhow::Result<Verified>> + Send;
@@ -173,9 +164,7 @@ async fn drive(
             ClientCommand::Load => {
                 let at_ns = clock::monotonic_ns() + LEAD.as_nanos() as u64;
                 let _ = events.send(ClientEvent::Begins { at_ns });
-                ClientEvent::Ended {
-                    not_begun: stages.load(Begin { at: Instant::now() + LEAD, at_ns }).await?,
-                }
+                ClientEvent::Ended { not_begun: stages.load(Instant::now() + LEAD).await? }
             }
             ClientCommand::Verify(nodes) => ClientEvent::Verified(stages.verify(&nodes).await?),
         };
@@ -247,9 +236,9 @@ impl Stages for StoreClients {
         .await
     }
 
-    async fn load(&mut self, begin: Begin) -> anyhow::Result<u64> {
+    async fn load(&mut self, begin: Instant) -> anyhow::Result<u64> {
         self.all(|mut client| async move {
-            client.run(begin.at).await;
+            client.run(begin).await;
             client
         })
         .await?;

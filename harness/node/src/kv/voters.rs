@@ -25,7 +25,7 @@ use workloads::leaderboard::rest::IDEMPOTENCY_KEY;
 
 use super::http_client::{Answer, ask, get};
 use crate::clock;
-use crate::kv::load::{Begin, Clients, Stages, Tally, Verified};
+use crate::kv::load::{Clients, Stages, Tally, Verified};
 
 /// Prefix of the nodes' names in the load balancer's configuration.
 pub const SERVER_PREFIX: &str = "node-";
@@ -116,7 +116,7 @@ impl Stages for Voters {
         Ok(())
     }
 
-    async fn load(&mut self, begin: Begin) -> anyhow::Result<u64> {
+    async fn load(&mut self, begin: Instant) -> anyhow::Result<u64> {
         self.votes = self.ballot.clone().run(begin).await?;
         Ok(0)
     }
@@ -146,7 +146,7 @@ enum Attempt {
 }
 
 impl Ballot {
-    async fn run(self: Arc<Self>, begin: Begin) -> anyhow::Result<Vec<Vote>> {
+    async fn run(self: Arc<Self>, begin: Instant) -> anyhow::Result<Vec<Vote>> {
         let rate = self.load.rate.unwrap_or(DEFAULT_VOTES_PER_S);
         let mut under_way = JoinSet::new();
         let mut done = Vec::new();
@@ -155,11 +155,11 @@ impl Ballot {
             if due.as_nanos() >= u128::from(self.load.duration_ns) {
                 break;
             }
-            sleep_until(begin.at + due).await;
+            sleep_until(begin + due).await;
             while let Some(ended) = under_way.try_join_next() {
                 done.push(ended.context("a voter failed")?);
             }
-            let due_ns = begin.at_ns + due.as_nanos() as u64;
+            let due_ns = clock::monotonic_ns().saturating_sub((begin + due).elapsed().as_nanos() as u64);
             if under_way.len() < MAX_UNDER_WAY {
                 let ballot = self.clone();
                 under_way.spawn(async move { ballot.vote(nth, due_ns).await });
