@@ -3,6 +3,8 @@
 # disabled, so that captured packets match those on the wire.
 set -eu
 ethtool -K eth0 tso off gso off gro off || true
+# QUIC's UDP segments would still pass merged.
+ip link set dev eth0 gso_max_segs 1 || true
 install -d -m 0700 -o pi -g pi /home/pi/.ssh
 install -m 0600 -o pi -g pi /keys/id.pub /home/pi/.ssh/authorized_keys
 install -m 0600 /keys/host /etc/ssh/host_key

@@ -13,4 +13,6 @@ done
 
 # Disable offloads, so that captured packets match those on the wire.
 ethtool -K "$HARNESS_INTERFACE" tso off gso off gro off
+# QUIC's UDP segments would still pass merged, where the driver takes them.
+ip link set dev "$HARNESS_INTERFACE" gso_max_segs 1
 exit 0

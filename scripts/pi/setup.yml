@@ -64,6 +64,28 @@
         mode: "0600"
       when: harness_user is defined
 
+    - name: Look for vcgencmd
+      ansible.builtin.stat:
+        path: /usr/bin/vcgencmd
+      register: vcgencmd
+
+    - name: Find the login user
+      ansible.builtin.command:
+        argv: ["id", "--user", "--name"]
+      become: false
+      vars:
+        ansible_become: false
+      register: login
+      changed_when: false
+      when: vcgencmd.stat.exists
+
+    - name: Let the nodes ask the firmware about throttling
+      ansible.builtin.user:
+        name: "{{ harness_user | default(login.stdout) }}"
+        groups: video
+        append: true
+      when: vcgencmd.stat.exists
+
     # Raspberry Pi OS keeps the journal in memory, so a board that has crashed could not say why.
     - name: Keep the journal on disk
       ansible.builtin.copy:

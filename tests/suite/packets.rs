@@ -66,9 +66,13 @@ fn ten_nodes_with_large_parameters_agree_in_all_three_counts_and_drop_nothing() 
     let output = harness_of(NODES, dir.path(), &[&options[..], &["--election-timeout", "5s-10s"]].concat())
         .output()
         .unwrap();
-    let traffic = finished(dir.path(), output).summary["traffic"].clone();
+    let run = finished(dir.path(), output);
+    let traffic = &run.summary["traffic"];
     assert_eq!((&traffic["dropped_packets"], &traffic["exact"]), (&0.into(), &true.into()), "{traffic}");
-    assert_eq!(traffic["interface_difference"], 0.0, "{traffic}");
+    for row in run.rows("capture_totals.csv") {
+        let bytes = |of: &str| row[&format!("{of}_bytes")].parse::<u64>().unwrap();
+        assert_eq!(bytes("learning") + bytes("replication") + bytes("other"), bytes("interface"), "{row:?}");
+    }
     assert!(traffic["transport_difference"].as_f64().unwrap() <= 0.005, "{traffic}");
 }
 

@@ -47,7 +47,7 @@ pub const SILENCE: Duration = Duration::from_secs(20);
 const GRACE: Duration = Duration::from_secs(4);
 /// How long the agent waits for its last messages to be written to the controller before it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the agent reads the host's hardware status, such as temperature and throttling.
+/// How often the agent reads the host's hardware status, such as its temperature.
 const BOARD_INTERVAL: Duration = Duration::from_secs(5);
 /// Capacity of the queue to the controller, in lines. While it is full, the agent stops reading the node's
 /// output, which blocks the node.
@@ -81,7 +81,7 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
         lines,
         capture: None,
         store: None,
-        watch: Watch::new(),
+        watch: Watch::start(),
         killed: None,
         heard: Instant::now(),
         termination_signals,
@@ -303,7 +303,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn send_board(&mut self, board: Board) {
+    fn send_board(&self, board: Board) {
         let throttled = self.watch.note(&board);
         self.send(&FromNode::Board { board: Box::new(board), throttled });
     }

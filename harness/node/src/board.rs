@@ -5,6 +5,7 @@ use std::fs;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ pub struct Board {
     pub governor: Option<String>,
     /// Temperature of the processor in thousandths of a degree Celsius.
     pub temperature_millicelsius: Option<i64>,
-    /// Raspberry Pi firmware flags for current throttling and throttling since boot. 0 means none.
+    /// A Raspberry Pi's flags for throttling, now or within the last 2 s (bits 0 to 3) and since boot (bits 16 to 19).
     pub throttled_bits: Option<u64>,
     pub wifi: Option<Wifi>,
     /// Whether the machine has no battery or is plugged in.
@@ -46,15 +47,22 @@ pub struct Wifi {
 /// may be in memory.
 pub const STORES: &str = "/var/tmp";
 
+const MODEL: &str = "proc/device-tree/model";
+const KERNEL_FLAGS: &str = "sys/devices/platform/soc/soc:firmware/get_throttled";
+
+/// The bits of `throttled_bits` that describe the current state: under-voltage, capped frequency, throttling
+/// and temperature limit.
+const THROTTLED_NOW: u64 = 0xf;
+/// The same bits, shifted by this much, say that it has happened earlier.
+const HISTORY_SHIFT: u32 = 16;
+/// Half of the time for which the kernel shows an episode of throttling.
+const THROTTLING_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Timeout and polling interval for the programs that report hardware status.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRAM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of bytes read from the output of a program that reports hardware status.
 const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
-
-/// The bits of `throttled_bits` that describe the current state: under-voltage, capped frequency, throttling
-/// and temperature limit.
-const THROTTLED_NOW: u64 = 0xf;
 
 impl Board {
     #[must_use]
@@ -63,23 +71,14 @@ impl Board {
     }
 
     fn at(root: &Path) -> Self {
-        let text = |path: &str| {
-            let text = fs::read_to_string(root.join(path)).ok()?;
-            let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\0').to_owned();
-            (!text.is_empty()).then_some(text)
-        };
-        let bits = |text: String| u64::from_str_radix(text.trim_start_matches("0x"), 16).ok();
+        let text = |path: &str| text(root, path);
         let disk = rustix::fs::statvfs(STORES);
         Self {
-            model: text("proc/device-tree/model"),
+            model: text(MODEL),
             governor: text("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
             temperature_millicelsius: text("sys/class/thermal/thermal_zone0/temp")
                 .and_then(|text| text.parse().ok()),
-            throttled_bits: text("sys/devices/platform/soc/soc:firmware/get_throttled")
-                .or_else(|| {
-                    output_of(&["vcgencmd"], &["get_throttled"])?.strip_prefix("throttled=").map(Into::into)
-                })
-                .and_then(bits),
+            throttled_bits: throttled_bits(root),
             wifi: text("proc/net/wireless").and_then(|table| wireless(&table)).map(|wifi| Wifi {
                 sent_bits_per_s: output_of(&["iw", "/usr/sbin/iw"], &["dev", &wifi.interface, "link"])
                     .and_then(|words| sent_bits_per_s(&words)),
@@ -96,6 +95,33 @@ impl Board {
     pub fn is_throttled(&self) -> bool {
         self.throttled_bits.is_some_and(|bits| bits & THROTTLED_NOW != 0)
     }
+
+    /// Returns whether this is a Raspberry Pi whose throttling could not be read.
+    #[must_use]
+    pub fn lacks_throttling_flags(&self) -> bool {
+        self.throttled_bits.is_none() && is_raspberry_pi(self.model.as_deref())
+    }
+}
+
+fn is_raspberry_pi(model: Option<&str>) -> bool {
+    model.is_some_and(|model| model.starts_with("Raspberry Pi"))
+}
+
+fn text(root: &Path, path: &str) -> Option<String> {
+    let text = fs::read_to_string(root.join(path)).ok()?;
+    let text = text.trim_matches(|c: char| c.is_whitespace() || c == '\0').to_owned();
+    (!text.is_empty()).then_some(text)
+}
+
+/// Combines both sources of the firmware's flags. A Pi 5 has only `vcgencmd`, which needs the group `video`.
+fn throttled_bits(root: &Path) -> Option<u64> {
+    let parse = |text: &str| u64::from_str_radix(text.trim_start_matches("throttled=0x"), 16).ok();
+    let of_firmware = output_of(&["vcgencmd"], &["get_throttled"]).and_then(|text| parse(&text));
+    // The kernel refreshes this file every 2 s, and clears the history each time (raspberrypi-hwmon.c). So its history
+    // means "just now".
+    let of_kernel = text(root, KERNEL_FLAGS).and_then(|text| parse(&text));
+    let of_kernel = of_kernel.map(|bits| (bits | (bits >> HISTORY_SHIFT)) & THROTTLED_NOW);
+    of_firmware.into_iter().chain(of_kernel).reduce(|a, b| a | b)
 }
 
 /// Runs the first of `programs` that exists and returns its output. Uses a timeout, because some of them
@@ -144,33 +170,60 @@ fn sent_bits_per_s(words: &str) -> Option<u64> {
     (mbit_per_s >= 0.0).then_some((mbit_per_s * 1e6) as u64)
 }
 
-/// The bits of `throttled_bits` that are set if throttling has occurred at any time since boot.
-const THROTTLED_SINCE: u64 = 0xf_0000;
-
-/// Tracks whether the board has throttled since the first reading.
+/// What the readings of `throttled_bits` have shown so far.
 #[derive(Debug, Default)]
-pub struct Watch {
-    /// The firmware's "throttled since boot" flags at the first reading. Only flags that are set later count.
-    before: Option<u64>,
-    throttled: bool,
+struct Readings {
+    /// The firmware's history at the first reading. Only flags that are set later count.
+    history_before: Option<u64>,
+    is_throttled: bool,
 }
 
+impl Readings {
+    fn note(&mut self, bits: Option<u64>) {
+        let Some(bits) = bits else {
+            self.is_throttled = true;
+            return;
+        };
+        let history = bits >> HISTORY_SHIFT;
+        let history_before = *self.history_before.get_or_insert(history);
+        self.is_throttled |= bits & THROTTLED_NOW != 0 || history & !history_before != 0;
+    }
+}
+
+/// Watches a Raspberry Pi for throttling until it is dropped. A missing reading counts as throttling.
+///
+/// It has its own thread, because the rest of a [`Board`] is too slow to read that often.
+#[derive(Debug)]
+pub struct Watch(Option<Arc<Mutex<Readings>>>);
+
 impl Watch {
+    /// Starts to watch this machine, if it is a Raspberry Pi.
     #[must_use]
-    pub fn new() -> Self {
-        Self::default()
+    pub fn start() -> Self {
+        let root = Path::new("/");
+        if !is_raspberry_pi(text(root, MODEL).as_deref()) && text(root, KERNEL_FLAGS).is_none() {
+            return Self(None);
+        }
+
+        let readings = Arc::<Mutex<Readings>>::default();
+        let watched = Arc::downgrade(&readings);
+        thread::spawn(move || {
+            while let Some(readings) = watched.upgrade() {
+                let bits = throttled_bits(root);
+                readings.lock().unwrap_or_else(PoisonError::into_inner).note(bits);
+                thread::sleep(THROTTLING_INTERVAL);
+            }
+        });
+        Self(Some(readings))
     }
 
-    /// Records a reading. Returns whether the board is throttled now or was at any time since the first
-    /// reading.
-    pub fn note(&mut self, board: &Board) -> bool {
-        // Ignore a reading that has no throttling flags. If it became the baseline, a later reading would
-        // count throttling that happened before the run.
-        let Some(bits) = board.throttled_bits else { return self.throttled };
-        let since = bits & THROTTLED_SINCE;
-        let before = *self.before.get_or_insert(since);
-        self.throttled |= board.is_throttled() || since & !before != 0;
-        self.throttled
+    /// Adds a reading. Returns whether the board has been throttled at any time since the start.
+    #[must_use]
+    pub fn note(&self, board: &Board) -> bool {
+        let Some(readings) = &self.0 else { return board.is_throttled() };
+        let mut readings = readings.lock().unwrap_or_else(PoisonError::into_inner);
+        readings.note(board.throttled_bits);
+        readings.is_throttled
     }
 }
 
@@ -194,7 +247,7 @@ mod tests {
         let board = Board::at(root.path());
         assert_eq!(board.model.as_deref(), Some("Raspberry Pi 3 Model B Plus Rev 1.3"));
         assert_eq!(board.governor.as_deref(), Some("ondemand"));
-        assert_eq!((board.temperature_millicelsius, board.throttled_bits), (Some(61_376), Some(0x50005)));
+        assert_eq!((board.temperature_millicelsius, board.throttled_bits), (Some(61_376), Some(0x5)));
         assert_eq!(board.memory_available_bytes, 700_000 * 1024);
         assert!(board.is_throttled());
         write(
@@ -206,7 +259,11 @@ mod tests {
         assert_eq!(sent_bits_per_s("Connected\n\ttx bitrate: 72.2 MBit/s MCS 7\n"), Some(72_200_000));
         assert_eq!(sent_bits_per_s("Not connected."), None);
         write("sys/devices/platform/soc/soc:firmware/get_throttled", "50000\n");
-        assert!(!Board::at(root.path()).is_throttled(), "only earlier");
+        assert!(Board::at(root.path()).is_throttled(), "between two polls of the kernel");
+        write(KERNEL_FLAGS, "0\n");
+        let board = Board::at(root.path());
+        assert!(!board.is_throttled() && !board.lacks_throttling_flags());
+        assert!(Board { throttled_bits: None, ..board }.lacks_throttling_flags());
         assert_eq!(Board::at(&root.path().join("nothing")).model, None);
     }
 
@@ -220,13 +277,15 @@ mod tests {
     }
 
     #[test]
-    fn only_throttling_after_the_first_reading_counts() {
-        let board = |bits| Board { throttled_bits: Some(bits), ..Board::default() };
-        let mut watch = Watch::new();
-        assert!(!watch.note(&board(0x4_0000)), "before the first look");
-        assert!(!watch.note(&board(0x4_0000)) && !watch.note(&Board::default()));
-        assert!(watch.note(&board(0x5_0000)), "in between");
-        assert!(watch.note(&board(0x5_0000)), "and it is remembered");
-        assert!(Watch::new().note(&board(0x4)));
+    fn throttling_after_the_first_reading_counts_and_so_does_a_missing_reading() {
+        let is_throttled = |all: &[Option<u64>]| {
+            let mut readings = Readings::default();
+            all.iter().for_each(|bits| readings.note(*bits));
+            readings.is_throttled
+        };
+        assert!(!is_throttled(&[Some(0x4_0000), Some(0x4_0000)]), "before the first reading");
+        assert!(is_throttled(&[Some(0x4_0000), Some(0x5_0000)]), "in between");
+        assert!(is_throttled(&[Some(0x4), Some(0)]), "it is remembered");
+        assert!(is_throttled(&[Some(0), None, Some(0)]));
     }
 }

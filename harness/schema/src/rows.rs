@@ -373,7 +373,7 @@ pub struct Clock {
     pub node: u64,
     /// Time of the comparison.
     pub at_ns: u64,
-    /// The node's CLOCK_MONOTONIC minus the controller's.
+    /// The node's CLOCK_MONOTONIC_RAW minus the controller's.
     pub offset_ns: i64,
     /// Error bound of the offset: half the round-trip time of the measurement, plus 100 ns of clock drift for
     /// every millisecond since the measurement.
@@ -452,7 +452,7 @@ pub struct Capture {
     pub node: u64,
     /// The captured interface.
     pub interface: String,
-    /// Start of the second, on CLOCK_MONOTONIC.
+    /// Start of the second, on CLOCK_MONOTONIC_RAW.
     pub from_ns: u64,
     /// End of the second; the last interval is shorter.
     pub until_ns: u64,
@@ -505,7 +505,8 @@ pub struct CaptureTotal {
     /// The interface's own packet counter since the capture started, for comparison with the sum of the three
     /// packet counts above.
     pub interface_packets: Option<u64>,
-    /// The interface's own byte counter, minus 14 bytes of Ethernet header per packet.
+    /// The interface's own byte counter, minus 14 bytes of Ethernet header per packet. It is not checked, because
+    /// drivers differ in the headers that they count.
     pub interface_bytes: Option<u64>,
     /// UDP payload that the transport sent or received on the learning plane, plus 28 bytes of headers per
     /// datagram. Packets outside of an established connection (abandoned handshakes, resets) are counted when
@@ -550,7 +551,7 @@ pub struct Election {
     pub killed_node: u64,
     /// The new aggregator that all survivors agreed on.
     pub new_node: u64,
-    /// CLOCK_MONOTONIC right before the signal was sent.
+    /// CLOCK_MONOTONIC_RAW right before the signal was sent.
     pub injected_at_ns: u64,
     /// How long before the fault the aggregator's last heartbeat reached the survivor that was first to
     /// suspect it; empty if the backend does not report this.

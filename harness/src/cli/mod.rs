@@ -135,10 +135,10 @@ pub enum Command {
     Node,
     /// Check that remote hosts are ready to run nodes.
     ///
-    /// Checks reachability, program version, free ports, clocks, capabilities, memory and disk. Connects to
-    /// each host over ssh with your own configuration and keys, or with --launcher, and suggests a fix for
-    /// each problem. Exits with code 1 if a problem would prevent a run. See `harness docs boards` for the
-    /// inventory format.
+    /// Checks reachability, program version, free ports, clocks, capabilities, memory and disk. Then runs a
+    /// short job on the hosts, and validates its packet captures. Connects to each host over ssh with your own
+    /// configuration and keys, or with --launcher, and suggests a fix for each problem. Exits with code 1 if a
+    /// problem would prevent a run. See `harness docs boards` for the inventory format.
     Doctor(DoctorArgs),
     /// Answer queries about this host over stdin and stdout. Started by `doctor`.
     #[command(hide = true)]

@@ -19,6 +19,7 @@ fn the_doctor_accepts_healthy_hosts_and_leaves_nothing_behind() {
         format!("[boards]\n{lines}[boards:vars]\nharness_program={PROGRAM}\nharness_interface=eth0\n");
     let (code, printed) = testbed.doctor(&inventory);
     assert_eq!(code, Some(0), "{printed}");
+    assert!(printed.contains("running a short job") && !printed.contains("its capture"), "{printed}");
     for host in 1..=3 {
         let line = printed.lines().find(|line| line.contains(&format!("pi{host} "))).unwrap();
         assert!(!line.contains("FAILED"), "{printed}");

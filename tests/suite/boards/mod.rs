@@ -1,6 +1,7 @@
 //! Tests runs on remote single-board computers (boards) over ssh. The boards are emulated by
 //! [`testbed`](crate::testbed).
 
+mod captures;
 mod clocks;
 mod doctor;
 mod elections;
@@ -9,6 +10,7 @@ mod keyvalue;
 mod leaderboard;
 mod playbooks;
 mod slurm;
+mod throttling;
 
 use std::fs;
 use std::path::{Path, PathBuf};

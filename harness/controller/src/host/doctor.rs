@@ -43,7 +43,7 @@ pub struct Checked {
     pub info: HostInfo,
     /// The host's wall clock minus ours.
     pub utc: Offset,
-    /// The host's CLOCK_MONOTONIC minus ours.
+    /// The host's CLOCK_MONOTONIC_RAW minus ours.
     pub monotonic: Offset,
 }
 
@@ -269,6 +269,14 @@ fn fatal_problems(host: &Host, info: &HostInfo, wanted: &Requirements) -> Vec<(S
     found
 }
 
+/// Returns the commands that make `interface` send and receive each packet by itself.
+#[must_use]
+pub fn offloads_remedy(interface: &str) -> String {
+    format!(
+        "sudo ethtool -K {interface} tso off gso off gro off; sudo ip link set {interface} gso_max_segs 1"
+    )
+}
+
 /// Returns the problems that may distort measurements on the host, with their remedies.
 fn warnings(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     let Checked { info, utc, .. } = checked;
@@ -280,10 +288,9 @@ fn warnings(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     if let Some(interface) = &info.interface
         && !info.offloads.is_empty()
     {
-        let on = &info.offloads;
-        let off: Vec<_> = on.iter().map(|name| format!("{name} off")).collect();
-        let problem = format!("{} of {interface} is on: captures will see merged packets", on.join(", "));
-        found.push((problem, format!("sudo ethtool -K {interface} {}", off.join(" "))));
+        let on = info.offloads.join(", ");
+        let problem = format!("{on} of {interface} is on: captures will see merged packets");
+        found.push((problem, offloads_remedy(interface)));
     }
 
     let away_ns = utc.offset_ns.unsigned_abs();
@@ -292,8 +299,14 @@ fn warnings(host: &Host, checked: &Checked) -> Vec<(String, String)> {
         found.push((format!("its clock is {} {side}", show_ns(away_ns)), "synchronize it by NTP".into()));
     }
 
-    if info.board.is_throttled() {
-        found.push(("it is throttled now".into(), "improve its power supply or cooling".into()));
+    if let Some(bits) = info.board.throttled_bits.filter(|bits| *bits != 0) {
+        let when =
+            if info.board.is_throttled() { "is throttled now" } else { "has been throttled since it booted" };
+        found.push((format!("it {when} ({bits:#x})"), "improve its power supply or cooling".into()));
+    }
+    if info.board.lacks_throttling_flags() {
+        let remedy = "install vcgencmd, and add the user to the group video";
+        found.push(("it does not report throttling, so no trial on it is valid".into(), remedy.into()));
     }
     if let Some(governor) = info.board.governor.as_ref().filter(|governor| *governor != "performance") {
         let remedy = "set it to performance, so that results do not depend on load".into();
@@ -387,7 +400,15 @@ mod tests {
             one(|it| it.info.offloads = vec!["tso".into(), "gro".into()]),
             warning("tso, gro of wlan0 is on: captures will see merged packets")
         );
-        assert_eq!(one(|it| it.info.board.throttled_bits = Some(1)), warning("it is throttled now"));
+        assert_eq!(one(|it| it.info.board.throttled_bits = Some(1)), warning("it is throttled now (0x1)"));
+        assert_eq!(
+            one(|it| it.info.board.throttled_bits = Some(0x5_0000)),
+            warning("it has been throttled since it booted (0x50000)")
+        );
+        assert_eq!(
+            one(|it| it.info.board.model = Some("Raspberry Pi 5 Model B Rev 1.0".into())),
+            warning("it does not report throttling, so no trial on it is valid")
+        );
         let (fatal, text) = one(|it| it.utc.offset_ns = -3_600_000_000_000);
         assert!(!fatal && text.ends_with("behind"), "{text}");
     }

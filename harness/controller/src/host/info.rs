@@ -41,6 +41,8 @@ pub struct HostInfo {
     pub interfaces: Vec<String>,
     /// The interface that has the node's address.
     pub interface: Option<String>,
+    /// The kernel driver of that interface, unless it is virtual.
+    pub driver: Option<String>,
     /// UDP ports that cannot be bound, each with the OS error.
     pub refused_ports: Vec<(u16, String)>,
     /// TCP ports that cannot be bound, each with the OS error.
@@ -64,6 +66,11 @@ const PROGRAM: &str = "/proc/self/exe";
 fn offloads(interface: &str) -> Vec<String> {
     let state = offload::state(interface).unwrap_or_default();
     state.into_iter().filter(|(_, on)| *on).map(|(name, _)| name.to_owned()).collect()
+}
+
+fn driver(interface: &str) -> Option<String> {
+    let folder = fs::read_link(format!("/sys/class/net/{interface}/device/driver")).ok()?;
+    Some(folder.file_name()?.display().to_string())
 }
 
 /// Returns the `ports` that cannot be bound at `address`, each with the OS error. Returns no ports if
@@ -113,6 +120,7 @@ impl HostInfo {
                 .and_then(|data| data::check(data, needs.piece.as_slice()).err())
                 .map(|error| error.to_string()),
             missing_capabilities: capability::missing(&[NET_RAW]),
+            driver: interface.as_deref().and_then(driver),
             interface,
             interfaces: interfaces.into_iter().map(|interface| interface.name).collect(),
         }

@@ -35,7 +35,7 @@ pub struct HostRecord {
     pub before: HostInfo,
     /// The last hardware status that the host reported, if any.
     pub after: Option<Board>,
-    /// Whether the host's CPU was throttled during the run.
+    /// Whether the host's CPU was throttled during the run, or a Raspberry Pi did not say.
     pub throttled: bool,
 }
 
@@ -126,7 +126,7 @@ pub trait Placement: fmt::Debug {
         Box::pin(future::ready(()))
     }
 
-    /// Returns whether nodes share the controller's CLOCK_MONOTONIC.
+    /// Returns whether nodes share the controller's CLOCK_MONOTONIC_RAW.
     fn shares_clock(&self) -> bool {
         true
     }

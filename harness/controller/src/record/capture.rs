@@ -10,9 +10,12 @@ use schema::rows::{self, CaptureTotal, Source};
 use serde::{Deserialize, Serialize};
 use transport::{DatagramCount, Traffic};
 
-/// A run's traffic counts are invalid if a capture differs from its interface's counters by more than this
+/// A run's traffic counts are invalid if a capture differs from its interface's packet counter by more than this
 /// fraction.
 const TOLERANCE: f64 = 0.001;
+/// A driver counts a packet shortly before or after a capture sees it. So at the start and the end of a capture, a few
+/// packets are in only one of the two counts.
+const IN_FLIGHT_PACKETS: u64 = 8;
 
 /// Returns the rows of one capture interval.
 pub(super) fn capture_of(node: NodeId, captured: &Captured) -> impl Iterator<Item = rows::Capture> {
@@ -36,14 +39,19 @@ const fn source_of(captured: &Captured) -> Source {
     if captured.loopback { Source::Loopback } else { Source::Capture }
 }
 
-const fn captured_bytes(total: &CaptureTotal) -> u64 {
-    total.learning_bytes + total.replication_bytes + total.other_bytes
-}
-
-/// Returns the relative difference between the capture and the interface's counters.
+/// Returns the relative difference between the capture and the interface's counter, apart from packets in flight.
+///
+/// It compares packets, because drivers disagree about bytes: brcmfmac and usbnet leave out the Ethernet header of
+/// received packets, and others add padding or a checksum.
 fn difference(total: &CaptureTotal) -> Option<f64> {
-    let interface = total.interface_bytes.filter(|bytes| *bytes > 0)?;
-    Some(captured_bytes(total).abs_diff(interface) as f64 / interface as f64)
+    let interface_packets = total.interface_packets.filter(|packets| *packets > 0)?;
+    let captured_packets = total.learning_packets + total.replication_packets + total.other_packets;
+    let differing_packets = captured_packets.abs_diff(interface_packets);
+    Some(if differing_packets <= IN_FLIGHT_PACKETS {
+        0.0
+    } else {
+        differing_packets as f64 / interface_packets as f64
+    })
 }
 
 /// Accumulates the capture counts of each node.
@@ -76,9 +84,11 @@ struct Captures {
     interface: String,
     counts: BTreeMap<(Direction, u16), Volume>,
     dropped_packets: u64,
-    counters: InterfaceCounts,
-    complete: bool,
-    exact: bool,
+    /// The interface's counters during each capture. A remote node gets a new capture when it restarts.
+    counters: Vec<InterfaceCounts>,
+    has_ended: bool,
+    has_failed: bool,
+    is_inexact: bool,
 }
 
 impl CaptureBook {
@@ -92,11 +102,13 @@ impl CaptureBook {
             *sum = sum.plus(Volume { packets: count.packets, bytes: count.bytes });
         }
         captures.dropped_packets += interval.dropped_packets;
-        captures.counters = interval.interface;
-        captures.complete = interval.last && interval.failure.is_none();
-        // Once an interval of a capture is inexact, all later intervals are too, so the latest value covers
-        // the whole capture.
-        captures.exact = interval.exact;
+        if !captures.has_ended {
+            captures.counters.pop();
+        }
+        captures.counters.push(interval.interface);
+        captures.has_ended = interval.last;
+        captures.has_failed |= interval.failure.is_some();
+        captures.is_inexact |= !interval.exact;
     }
 
     /// Returns the capture_totals.csv rows of `node`, from its packet captures and its last status. Returns
@@ -163,14 +175,13 @@ impl Captures {
         let of_others = sum(&|port| port != learning && !replicates(port));
 
         let own_interface = self.source == Source::Capture;
-        let counters = match direction {
-            Direction::Egress => {
-                Volume { packets: self.counters.sent_packets, bytes: self.counters.sent_bytes }
-            }
+        let counters = self.counters.iter().map(|counters| match direction {
+            Direction::Egress => Volume { packets: counters.sent_packets, bytes: counters.sent_bytes },
             Direction::Ingress => {
-                Volume { packets: self.counters.received_packets, bytes: self.counters.received_bytes }
+                Volume { packets: counters.received_packets, bytes: counters.received_bytes }
             }
-        };
+        });
+        let counters = counters.fold(Volume::default(), Volume::plus);
 
         CaptureTotal {
             source: self.source,
@@ -184,8 +195,8 @@ impl Captures {
             interface_packets: own_interface.then_some(counters.packets),
             interface_bytes: own_interface.then_some(counters.bytes),
             dropped_packets: self.dropped_packets,
-            complete: self.complete,
-            exact: self.exact,
+            complete: self.has_ended && !self.has_failed,
+            exact: !self.is_inexact,
             ..row
         }
     }
@@ -218,8 +229,8 @@ pub struct TrafficSummary {
     pub transport_bytes: u64,
     /// Bytes of all traffic as counted by the interfaces. `None` if nodes have no interface of their own.
     pub interface_bytes: Option<u64>,
-    /// Largest relative difference between a node's packet capture and the kernel's counters for its
-    /// interface. `None` if nothing was compared.
+    /// Largest relative difference between the packets that a node's capture and its interface have counted. Up
+    /// to 8 packets count as no difference. `None` if nothing was compared.
     pub interface_difference: Option<f64>,
     /// How much the bytes that the nodes' transports counted differ from the captured bytes, as a fraction of
     /// the captured bytes. Covers both planes and is `None` without captures. Some difference is normal,
@@ -283,7 +294,7 @@ impl TrafficSummary {
             return Some(format!("the capture ended early on {} of the nodes", self.incomplete_captures));
         }
         let difference = self.interface_difference.filter(|difference| *difference > TOLERANCE)?;
-        Some(format!("a capture differs from its interface by {:.2} %", difference * 100.0))
+        Some(format!("a capture differs from its interface by {:.2} % of the packets", difference * 100.0))
     }
 }
 
@@ -337,11 +348,48 @@ mod tests {
     }
 
     #[test]
-    fn drops_and_differences_make_a_trial_invalid() {
+    fn drops_make_a_trial_invalid() {
         let dropped = summary(&captured(100_000, 3));
         assert!(!dropped.valid && dropped.problem().unwrap().contains("dropped 3 packets"));
-        let differs = summary(&captured(99_000, 0));
-        assert!(!differs.valid && differs.problem().unwrap().contains("differs"), "{differs:?}");
+    }
+
+    /// Returns a capture of 1000 received packets of 1000 bytes, for which the interface has counted these numbers.
+    fn received(received_packets: u64, received_bytes: u64) -> Captured {
+        let mut captured = captured(0, 0);
+        captured.interval.counts =
+            vec![Count { port: 8080, direction: Direction::Ingress, packets: 1000, bytes: 1_000_000 }];
+        captured.interval.interface =
+            InterfaceCounts { received_packets, received_bytes, ..InterfaceCounts::default() };
+        captured
+    }
+
+    #[test]
+    fn only_packets_are_compared_with_the_interface() {
+        for driver_bytes in [986_000, 1_000_000, 1_004_000] {
+            let is_valid = |packets| summary(&received(packets, driver_bytes)).valid;
+            assert_eq!([991, 992, 1000, 1008, 1009].map(is_valid), [false, true, true, true, false]);
+        }
+        let problem = summary(&received(1250, 1_000_000)).problem().unwrap();
+        assert_eq!(problem, "a capture differs from its interface by 20.00 % of the packets");
+    }
+
+    #[test]
+    fn the_captures_of_a_restarted_node_are_added_up() {
+        let whole = received(1000, 1_000_000);
+        let mut early = whole.clone();
+        early.interval.last = false;
+        let mut failed = whole.clone();
+        failed.interval.failure = Some("the interface is down".into());
+        let is_valid = |intervals: &[&Captured]| {
+            let mut book = CaptureBook::default();
+            intervals.iter().for_each(|captured| book.captured(NodeId(1), captured));
+            TrafficSummary::of(&book.rows(NodeId(1), Ports { learning: 8080, replication: Some(5000) }, None))
+                .valid
+        };
+
+        assert!(is_valid(&[&whole, &early, &received(2000, 2_000_000)]));
+        assert!(!is_valid(&[&whole, &early]));
+        assert!(!is_valid(&[&failed, &whole]));
     }
 
     #[test]

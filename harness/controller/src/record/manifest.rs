@@ -70,7 +70,7 @@ pub struct Timers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffset {
     pub node: replication::NodeId,
-    /// The node's CLOCK_MONOTONIC minus the controller's.
+    /// The node's CLOCK_MONOTONIC_RAW minus the controller's.
     pub offset_ns: i64,
     /// Half of the probe's round-trip time, which bounds the error of the offset.
     pub uncertainty_ns: u64,
@@ -142,11 +142,11 @@ pub struct Manifest {
     pub seed: u64,
     /// Start in UTC, RFC 3339.
     pub started_utc: String,
-    /// Start of the run on the controller's CLOCK_MONOTONIC.
+    /// Start of the run on the controller's CLOCK_MONOTONIC_RAW.
     pub started_ns: u64,
     /// End in UTC, RFC 3339; none while it runs.
     pub ended_utc: Option<String>,
-    /// End of the run on the controller's CLOCK_MONOTONIC; `None` while the run is in progress.
+    /// End of the run on the controller's CLOCK_MONOTONIC_RAW; `None` while the run is in progress.
     pub ended_ns: Option<u64>,
     pub timers: Timers,
     pub clocks: Vec<ClockOffset>,
@@ -164,8 +164,10 @@ impl Manifest {
     /// reports CPU throttling.
     pub fn board(&mut self, node: NodeId, board: Board, throttled: bool) -> Option<String> {
         let host = self.hosts.iter_mut().find(|host| host.node == node)?;
+        let problem =
+            if board.lacks_throttling_flags() { "does not report throttling" } else { "is throttling" };
         let news = (throttled && !host.throttled)
-            .then(|| format!("{} (node {node}) is throttling: its timings are unreliable", host.name));
+            .then(|| format!("{} (node {node}) {problem}: its timings are unreliable", host.name));
         host.throttled |= throttled;
         host.after = Some(board);
         news

@@ -84,7 +84,8 @@ pub struct RunSummary {
     pub start_ns: Option<u64>,
     /// Bytes sent, and how reliable the counts are.
     pub traffic: TrafficSummary,
-    /// Number of nodes whose host throttled its CPU during the run. Their timings are unreliable.
+    /// Number of nodes whose host throttled its CPU during the run, or is a Raspberry Pi that did not say. Their
+    /// timings are unreliable.
     pub throttled_nodes: u64,
     /// Time from the start of the run to its end.
     pub elapsed_ns: u64,

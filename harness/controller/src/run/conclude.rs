@@ -207,6 +207,10 @@ impl Controller {
         if let Some(reason) = summary.traffic.problem() {
             self.progress.warn(&format!("the byte counts of this trial are not valid: {reason}"));
         }
+        if summary.traffic.source == rows::Source::Capture && !summary.traffic.exact {
+            self.progress
+                .warn("the captures have seen merged packets, and so lack headers; `doctor` has the remedy");
+        }
         if summary.failovers.uncertain > 0 {
             let uncertain = summary.failovers.uncertain;
             let share = UNCERTAIN_SHARE_PERCENT;

@@ -30,8 +30,8 @@ fn of_labels(listed: Vec<NetworkInterface>) -> Vec<NetworkInterface> {
     real
 }
 
-/// The kernel's packet and byte counters of an interface. The bytes exclude Ethernet headers, so that they
-/// can be compared with a capture's [`Count`](super::Count).
+/// The kernel's packet and byte counters of an interface. An Ethernet header per packet is subtracted from the
+/// bytes. They then equal a capture's [`Count`](super::Count) on a virtual link, but not with every driver.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceCounts {
     pub sent_packets: u64,

@@ -42,7 +42,7 @@ pub enum FromNode {
         pid: u32,
     },
     Event {
-        /// When the event happened, on the node's CLOCK_MONOTONIC.
+        /// When the event happened, on the node's CLOCK_MONOTONIC_RAW.
         at_ns: u64,
         event: NodeEvent,
     },
@@ -52,7 +52,7 @@ pub enum FromNode {
     /// The answer to [`ToNode::ClockProbe`].
     Clock {
         request_id: u64,
-        /// The node's CLOCK_MONOTONIC.
+        /// The node's CLOCK_MONOTONIC_RAW.
         at_ns: u64,
     },
     /// The packet counts of about one second, from the node's packet capture.
@@ -61,13 +61,13 @@ pub enum FromNode {
     /// further message follows.
     Signalled {
         signal: Signal,
-        /// When the signal was sent, on the remote host's CLOCK_MONOTONIC.
+        /// When the signal was sent, on the remote host's CLOCK_MONOTONIC_RAW.
         at_ns: u64,
     },
     /// Hardware status of a remote host. Sent when the node starts, periodically, and after it exits.
     Board {
         board: Box<Board>,
-        /// Whether the host's CPU has been throttled since the node was started.
+        /// Whether the host's CPU has been throttled since the node was started, or a Raspberry Pi has not said.
         throttled: bool,
     },
 }

@@ -93,7 +93,9 @@ fn workload_options(workload: &WorkloadPlan) -> Vec<Argument> {
     }
 }
 
-fn host_options(inventory: &Inventory) -> Vec<Argument> {
+/// Returns the options that name the hosts of `inventory`, and the way to reach them.
+#[must_use]
+pub fn host_options(inventory: &Inventory) -> Vec<Argument> {
     let mut options = Vec::new();
     match &inventory.source {
         Source::File { file, group } => {
