@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::text::has_extension;
+
 /// The name of the file that holds the global model, inside the checkpoint folder of a Flower app.
 pub const MODEL_FILE: &str = "model.safetensors";
 /// The maximum number of trainers (machines that only train) in a cluster.
@@ -18,4 +20,10 @@ pub fn default_python() -> PathBuf {
         Ok(program) if program.with_file_name("../pyvenv.cfg").is_file() => program.with_file_name("python3"),
         _ => "python3".into(),
     }
+}
+
+/// Returns whether a value of `--run-config` names a file.
+#[must_use]
+pub fn is_config_file(option: &str) -> bool {
+    has_extension(option, "toml") && !option.contains('=')
 }

@@ -2,9 +2,12 @@
 
 #[cfg(target_pointer_width = "64")]
 pub mod allocator;
+pub mod cell;
 pub mod child;
 pub mod flower;
+pub mod proxy;
 pub mod size;
+pub mod text;
 pub mod user;
 
 /// Makes the allocator of the module `allocator` the program's global allocator. Does nothing on 32-bit targets.

@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::BadInput;
+use crate::error::check_size;
 use crate::folder::{self, Checksums, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
 use crate::jobs::{Identity, JobName, JobStatus, LeaseState, PutOptions, Saved, Terms};
@@ -268,6 +269,7 @@ impl Client {
         source: Arc<Source>,
         bar: &ProgressBar,
     ) -> anyhow::Result<T> {
+        check_size(source.bytes()).map_err(Problem::from)?;
         self.parse(
             &self.retry(async || self.stream_source(method.clone(), path, source.clone(), bar).await).await?,
         )

@@ -43,7 +43,9 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
     /// The checkpoint is larger than the store accepts.
-    #[error("the checkpoint exceeds the limit of {limit} bytes")]
+    #[error(
+        "the checkpoint exceeds the limit of {limit} bytes; leave files out, or divide them among several jobs"
+    )]
     TooLarge {
         /// The limit in bytes.
         limit: u64,
@@ -58,6 +60,12 @@ pub enum Error {
     /// repeat the request.
     #[error("{0}")]
     Unavailable(String),
+}
+
+/// Refuses a checkpoint that is known to have at least `bytes`, before they are read.
+pub(crate) fn check_size(bytes: u64) -> Result<(), Error> {
+    let limit = replication::MAX_CHECKPOINT_BYTES;
+    if bytes > limit { Err(Error::TooLarge { limit }) } else { Ok(()) }
 }
 
 impl From<UploadError> for Error {

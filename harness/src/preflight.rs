@@ -25,15 +25,16 @@ use workloads::federated::shard::{ShardId, ShardPlan};
 /// About how many copies of the model a real node has in memory: checkpoints, its update and a sum.
 const MODEL_COPIES_PER_NODE: u64 = 5;
 
-/// Checks that this machine can run `trial`.
+/// Checks that this machine can run `trial`. Returns what the files of `--data` are, if this machine reads them.
 ///
 /// # Errors
 /// Returns the first problem, with the option concerned and a remedy.
-pub fn check(trial: &Trial) -> Result<(), Usage> {
+pub fn check(trial: &Trial) -> Result<Option<data::Dataset>, Usage> {
     if !cfg!(feature = "flower") && matches!(trial.plan.workload, WorkloadPlan::Flower(_)) {
         return Err(node::workload::without_flower());
     }
     let here = !trial.plan.placement.is_remote();
+    let mut dataset = None;
     if let Some(job) = trial.plan.job().filter(|_| here) {
         check_engine(job.engine)?;
         check_memory(&trial.plan, job.parameter_bytes, Machine::this().memory_bytes)?;
@@ -43,7 +44,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
             let devices = trial.plan.devices().len();
             let cut = ShardPlan::of(job, devices);
             let pieces: Vec<_> = (1..=devices as u64).map(|place| ShardId { place, cut }).collect();
-            data::check(path, &pieces)?;
+            dataset = Some(data::check(path, &pieces)?);
         }
     }
     if here && let WorkloadPlan::Flower(Flower { app, .. }) = &trial.plan.workload {
@@ -72,13 +73,12 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     }
     service::check(&trial.plan)?;
     match trial.plan.placement {
-        PlacementKind::Process => check_ports(&trial.plan),
+        PlacementKind::Process => check_ports(&trial.plan)?,
         // Nothing to check here. Each remote host is checked later, just before its node starts, and the
         // others use no ports of this machine.
-        PlacementKind::Netns | PlacementKind::Ssh | PlacementKind::Command | PlacementKind::Simulated => {
-            Ok(())
-        }
+        PlacementKind::Netns | PlacementKind::Ssh | PlacementKind::Command | PlacementKind::Simulated => {}
     }
+    Ok(dataset)
 }
 
 /// Checks that the Flower app exists and that its Python interpreter can run it.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use common::flower::is_config_file;
 use controller::store::disk::STORE;
 use controller::store::resume::Earlier;
 use replication::backend::Backend;
@@ -10,7 +11,6 @@ use schema::exit::Usage;
 use schema::experiment::{Definition, values_of};
 use schema::fault::replay;
 use schema::link::{self, Topology};
-use schema::plan::workload::flower::is_config_file;
 use schema::plan::{Durability, Trial};
 use schema::shell;
 

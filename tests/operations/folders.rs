@@ -63,6 +63,40 @@ fn a_folder_keeps_times_modes_links_and_empty_folders() {
 }
 
 #[test]
+fn a_checkpoint_above_the_limit_is_refused_before_it_is_read() {
+    let hosts = Hosts::single();
+    hosts.ok(1, "truncate -s 129G file; mkdir folder; truncate -s 65G folder/a folder/b");
+    for path in ["file", "folder"] {
+        hosts.exits(1, &format!("timeout 5 checkpoint-store put --job j {path}"), 1, "exceeds the limit");
+    }
+
+    // None of these requests ends, so only a refusal can answer it.
+    let mut header = tar::Header::new_gnu();
+    header.set_path("a").unwrap();
+    header.set_mode(0o644);
+    header.set_mtime(0);
+    header.set_size(129 << 30);
+    header.set_cksum();
+    for (content_type, bytes, start) in [
+        ("octet-stream", (128_u64 << 30) + 1, &[][..]),
+        ("x-tar", 130 << 30, &[]),
+        ("x-tar", 128 << 30, &[&header.as_bytes()[..], &[0; 8 << 20]].concat()),
+    ] {
+        let mut socket = UnixStream::connect(hosts.dir(1).join("api.sock")).unwrap();
+        socket.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+        let head = "PUT /v1/jobs/j/checkpoints/1 HTTP/1.1\r\nhost: localhost";
+        let head =
+            format!("{head}\r\ncontent-type: application/{content_type}\r\ncontent-length: {bytes}\r\n\r\n");
+        // The daemon may close the connection before it has all of this.
+        let _ = socket.write_all(&[head.as_bytes(), start].concat());
+
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 413", "{content_type} of {bytes} bytes");
+    }
+}
+
+#[test]
 fn links_that_leave_the_folder_are_refused_until_they_are_excluded() {
     let hosts = Hosts::single();
     hosts.ok(1, "mkdir -p ckpt/a/logs ckpt/logs; cd ckpt; touch a/x a/x.tmp a/logs/y logs/y; ln -s .. a/up");

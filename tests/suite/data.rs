@@ -28,6 +28,12 @@ fn synthetic_data_is_written_once_and_is_complete() {
     assert!(printed.out.contains("harness run --data data"), "{}", printed.out);
     let printed = harness(dir.path(), &["data", "status", "data"]);
     assert_eq!((printed.code, printed.out.matches("complete").count()), (0, 6), "{}", printed.out);
+    assert!(printed.out.contains("not the official CIFAR-10"), "{}", printed.out);
+
+    let words = ["simulate", "--nodes", "3", "--rounds", "1", "--data", "data", "--quiet", "--json"];
+    let summary: serde_json::Value = serde_json::from_str(&harness(dir.path(), &words).out).unwrap();
+    let manifest = dir.path().join(summary["results"].as_str().unwrap()).join("manifest.json");
+    assert!(fs::read_to_string(manifest).unwrap().contains(r#""dataset": "unofficial""#));
 
     let printed = harness(dir.path(), &["data", "synthesize", "data"]);
     assert_eq!(printed.code, 2);

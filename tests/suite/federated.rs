@@ -478,6 +478,7 @@ fn with_libtorch_the_job_learns_and_outlives_its_aggregator() {
 #[ignore = "needs the dataset CIFAR-10 in the folder that CIFAR10 names"]
 fn libtorch_and_the_builtin_engine_learn_cifar10_equally_well() {
     let data = std::env::var("CIFAR10").expect("CIFAR10 names the folder of the dataset");
+    assert_eq!(controller::data::check(data.as_ref(), &[]), Ok(controller::data::Dataset::Official));
     let [torch, builtin] = ["torch", "builtin"].map(|engine| {
         let job = ["--nodes", "4", "--rounds", "3", "--fault", "restart@aggregator,round:2,after:3s"];
         // Otherwise the timing decides which shards are used, which matters more than the engine.

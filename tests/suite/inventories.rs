@@ -42,6 +42,24 @@ fn a_connection_other_than_ssh_needs_a_launcher() {
 }
 
 #[test]
+#[ignore = "needs Ansible"]
+fn an_inventory_from_windows_is_read_or_its_fault_is_named() {
+    require("ansible-inventory");
+    let dir = tempfile::tempdir().unwrap();
+    let load = |name: &str, bytes: &[u8]| {
+        fs::write(dir.path().join(name), bytes).unwrap();
+        inventory::load(&dir.path().join(name), None)
+    };
+    let yaml = "\u{feff}all:\r\n  hosts:\r\n    10.0.0.1:\r\n";
+    assert_eq!(load("HOSTS.YML", yaml.as_bytes()).unwrap()[0].name, "10.0.0.1");
+
+    let marked = load("a.ini", "\u{feff}[boards]\r\n10.0.0.1\r\n".as_bytes()).unwrap_err();
+    assert!(marked.0.contains("byte order mark"), "{marked}");
+    let wide = load("b.ini", b"\xff\xfea\0").unwrap_err();
+    assert!(wide.0.contains("not UTF-8"), "{wide}");
+}
+
+#[test]
 fn without_ansible_an_inventory_is_refused_and_hosts_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("hosts.ini"), "10.0.0.1\n").unwrap();

@@ -19,6 +19,7 @@ mod federated;
 mod foreign;
 mod fuzz;
 mod guarantees;
+mod inputs;
 mod inventories;
 mod keyvalue;
 mod leaderboard;

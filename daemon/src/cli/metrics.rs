@@ -95,8 +95,7 @@ fn write_csv(rows: &Rows, steps: &Steps, path: &Path) -> io::Result<()> {
     writer.write_record(["round", "source", "metric", "value"])?;
     for ((round, source, name), value) in rows {
         // An untrusted trainer chooses names, and a spreadsheet would run one that looks like a formula.
-        let escape = if name.starts_with(['=', '+', '-', '@']) { "'" } else { "" };
-        writer.serialize((round, source, format!("{escape}{name}"), value.unwrap_or(f64::NAN)))?;
+        writer.serialize((round, source, common::cell::escape(name), value.unwrap_or(f64::NAN)))?;
     }
     for ((round, step), attendance) in steps {
         for (node, outcome) in attendance.outcomes() {

@@ -98,7 +98,7 @@ impl ClusterFile {
     /// # Errors
     /// The file is unreadable or invalid.
     pub fn read(path: &Path) -> Result<Self, BadInput> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = common::text::read(path).map_err(|error| {
             let remedy =
                 "copy it from another host. For a new cluster, move old stores and keys away, and run `checkpoint-store cluster ADDRESS...`";
             BadInput(format!("{} cannot be read ({error}); {remedy}", path.display()))
@@ -268,13 +268,7 @@ pub(super) fn check_format(text: &str) -> Result<(), String> {
 pub(super) fn parse_file<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
     // First, because another format may have other keys.
     check_format(text)?;
-    toml::from_str(text).map_err(|error| {
-        let line = error
-            .span()
-            .and_then(|span| text.get(..span.start))
-            .map_or(0, |before| before.matches('\n').count());
-        format!("line {}: {}", line + 1, error.message().trim_end())
-    })
+    common::text::parse_toml(text)
 }
 
 /// Writes `text` to `path` durably and atomically, so that only the file's owner can read it. Overwrites an

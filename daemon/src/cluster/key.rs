@@ -39,7 +39,7 @@ impl KeyFile {
     pub(crate) fn read_at(path: &Path, host: &Host) -> Result<Self, BadInput> {
         let Host { node, address, .. } = host;
         // Replacing the host is no remedy for this.
-        let text = std::fs::read_to_string(path).unwrap_or_default();
+        let text = common::text::read(path).unwrap_or_default();
         check_format(&text).map_err(|problem| BadInput(format!("{}: {problem}", path.display())))?;
 
         let problem = match Self::read_any(path) {
@@ -57,7 +57,7 @@ impl KeyFile {
 
     /// Reads the key from a host's or a trainer's file.
     pub(crate) fn read_any(path: &Path) -> Result<Self, String> {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+        let text = common::text::read(path).map_err(|error| error.to_string())?;
         parse_file(&text)
     }
 

@@ -6,14 +6,12 @@
 use std::ffi::OsString;
 
 use axum::http::Uri;
+use common::proxy::{EXCEPTIONS, HTTPS, first_set};
 use hyper_util::client::proxy::matcher::Matcher;
 use transport::quic::Proxy;
 
 use crate::BadInput;
 
-/// The first of these that is set and not empty counts.
-const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
-const EXCEPTION_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
 const DEFAULT_PORT: u16 = 80;
 
 /// What the environment says about proxies.
@@ -26,12 +24,10 @@ pub(crate) struct ProxySettings {
 impl ProxySettings {
     /// Reads the settings with `variable`, which returns the value of an environment variable.
     pub(crate) fn read(variable: impl Fn(&'static str) -> Option<OsString>) -> Self {
-        let first = |names: &[&'static str]| {
-            names.iter().find_map(|name| Some((*name, variable(name).filter(|value| !value.is_empty())?)))
-        };
-        let proxy = first(&PROXY_VARIABLES)
+        let proxy = first_set(&HTTPS, &variable)
             .map(|(name, url)| url.to_str().and_then(parse).ok_or_else(|| refusal(name)));
-        let exceptions = first(&EXCEPTION_VARIABLES).map(|(_, list)| list.to_string_lossy().into_owned());
+        let exceptions =
+            first_set(&EXCEPTIONS, &variable).map(|(_, list)| list.to_string_lossy().into_owned());
         Self { proxy, exceptions: exceptions.unwrap_or_default() }
     }
 
@@ -130,8 +126,18 @@ mod tests {
     }
 
     #[test]
+    fn a_variable_in_lower_case_wins() {
+        for names in [["HTTPS_PROXY", "https_proxy"], ["ALL_PROXY", "all_proxy"]] {
+            let proxy = proxy_for("a", &[(names[0], "upper"), (names[1], "lower")]);
+            assert_eq!(proxy.unwrap().unwrap().host, "lower");
+        }
+        let exceptions = [("https_proxy", "proxy"), ("NO_PROXY", "localhost"), ("no_proxy", "*")];
+        assert_eq!(proxy_for("10.0.0.1", &exceptions), Ok(None));
+    }
+
+    #[test]
     fn only_no_proxy_makes_a_connection_direct() {
-        let unrelated = [("HTTPS_PROXY", ""), ("REQUEST_METHOD", "GET"), ("https_proxy", "proxy")];
+        let unrelated = [("https_proxy", ""), ("REQUEST_METHOD", "GET"), ("HTTPS_PROXY", "proxy")];
         assert!(proxy_for("a", &unrelated).unwrap().is_some());
 
         for (host, exceptions) in

@@ -93,7 +93,7 @@ impl TrainerFile {
     /// # Errors
     /// The file is unreadable or invalid. The error message never contains the private key.
     pub fn read(path: &Path) -> Result<Self, BadInput> {
-        let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+        let text = common::text::read(path).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|problem| {
             let remedy = "name a file that `checkpoint-store trainer add` has written";
             BadInput(format!("--trainer {}: {problem}; {remedy}", path.display()))

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use common::flower::is_config_file;
+use common::text;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
@@ -20,11 +22,7 @@ impl RunConfig {
     pub fn parse(options: &[String]) -> Result<Self, BadInput> {
         let mut config = Self::default();
         for option in options {
-            let table = if option.ends_with(".toml") && !option.contains('=') {
-                read_toml(Path::new(option))
-            } else {
-                pairs(option)
-            };
+            let table = if is_config_file(option) { read_toml(Path::new(option)) } else { pairs(option) };
             table
                 .and_then(|table| config.add("", &table))
                 .map_err(|problem| BadInput(format!("--run-config: {problem}")))?;
@@ -90,8 +88,8 @@ impl RunConfig {
 
 pub(super) fn read_toml(path: &Path) -> Result<Table, String> {
     let shown = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| format!("{shown} cannot be read ({error})"))?;
-    text.parse().map_err(|error: toml::de::Error| format!("{shown} is not valid TOML ({})", error.message()))
+    let text = text::read(path).map_err(|error| format!("{shown} cannot be read ({error})"))?;
+    text::parse_toml(&text).map_err(|problem| format!("{shown} is not valid TOML ({problem})"))
 }
 
 /// Parses `KEY=VALUE` pairs that are separated by spaces. The values are written as in TOML.
@@ -111,7 +109,10 @@ fn pairs(mut text: &str) -> Result<Table, String> {
         text = rest;
     }
     if !text.trim().is_empty() {
-        return Err(format!("{} has no value; use KEY=VALUE", text.trim()));
+        return Err(format!(
+            "{} has no value; use KEY=VALUE, or a file whose name ends in .toml",
+            text.trim()
+        ));
     }
     lines.parse().map_err(|error: toml::de::Error| error.message().to_owned())
 }
@@ -150,6 +151,18 @@ mod tests {
         }
         let unknown = parse("a=1").unwrap().overridden(&parse("b=1").unwrap()).unwrap_err();
         assert!(unknown.0.ends_with("no key b; its pyproject.toml has a"), "{unknown}");
+    }
+
+    #[test]
+    fn a_file_from_windows_is_read_and_an_error_in_it_has_its_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("RUN.TOML").display().to_string();
+        std::fs::write(&file, "\u{feff}a = 1\r\n").unwrap();
+        assert_eq!(parse(&file), parse("a=1"));
+
+        std::fs::write(&file, "a = 1\r\nb = 0,5\r\n").unwrap();
+        let error = parse(&file).unwrap_err();
+        assert!(error.0.contains("RUN.TOML is not valid TOML (line 2: "), "{error}");
     }
 
     #[test]

@@ -221,9 +221,10 @@ impl Packer {
         }
         let Some(bytes) = &self.project_file else { bail!("it has no {PROJECT_FILE}; {NAME_AN_APP}") };
 
-        let invalid =
-            |error: toml::de::Error| anyhow!("{PROJECT_FILE} is not valid TOML ({})", error.message());
-        String::from_utf8_lossy(bytes).parse().map_err(invalid)
+        let text = common::text::decode(bytes)
+            .map_err(|error| anyhow!("{PROJECT_FILE} cannot be read ({error})"))?;
+        common::text::parse_toml(&text)
+            .map_err(|problem| anyhow!("{PROJECT_FILE} is not valid TOML ({problem})"))
     }
 }
 

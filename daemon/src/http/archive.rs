@@ -13,10 +13,13 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::Error;
+use crate::error::check_size;
 use crate::folder::PIECE_BYTES;
 use crate::folder::tar::{END, describe, header, padding};
 use crate::jobs::REPLAY_FOLDER;
 
+/// By how much an archive's headers and padding may take it past the limit of a checkpoint: half a million files.
+pub(super) const MAX_OVERHEAD_BYTES: u64 = 1 << 30;
 /// Maximum size of the headers of one archive entry. The limit is needed because the tar crate reads the
 /// headers into memory.
 const MAX_HEADER_BYTES: u64 = 1024 * 1024;
@@ -67,16 +70,23 @@ pub(super) async fn read<E: Display>(
     body: &mut (impl Stream<Item = Result<Bytes, E>> + Unpin),
     upload: Upload,
 ) -> Result<PinnedBlob, Error> {
+    let mut body = body.fuse();
     let (portions, queue) = mpsc::channel(QUEUED_PORTIONS);
     // Parse the archive on a separate thread, because the tar crate uses blocking reads.
     let unpacking = tokio::task::spawn_blocking(move || unpack(queue, upload));
     while let Some(bytes) = body.next().await {
-        // Sending fails once the parser has stopped, at the archive's end marker or at an error. Keep reading
-        // to drain the rest of the body.
-        let _ = portions.send(bytes.map_err(incomplete)?).await;
+        // Sending fails once the parser has stopped, at the archive's end marker or at an error.
+        if portions.send(bytes.map_err(incomplete)?).await.is_err() {
+            break;
+        }
     }
     drop(portions);
     let upload = unpacking.await.map_err(|error| Error::Unavailable(error.to_string()))??;
+
+    // A sender can still abort the request after the end marker.
+    while let Some(bytes) = body.next().await {
+        bytes.map_err(incomplete)?;
+    }
     Ok(upload.finish().await?)
 }
 
@@ -84,6 +94,7 @@ fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Er
     let runtime = Handle::current();
     let budget = Cell::new(MAX_HEADER_BYTES);
     let mut buffer = vec![0; PIECE_BYTES];
+    let mut content_bytes = 0_u64;
     let mut archive = Archive::new(Portions { queue, current: Bytes::new(), budget: &budget });
     for entry in archive.entries().map_err(malformed)? {
         let mut entry = entry.map_err(malformed)?;
@@ -94,6 +105,9 @@ fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Er
         if !has_content {
             continue;
         }
+
+        content_bytes = content_bytes.saturating_add(entry.size());
+        check_size(content_bytes)?;
         while let length @ 1.. = entry.read(&mut buffer).map_err(malformed)? {
             runtime.block_on(upload.write(&buffer[..length]))?;
         }

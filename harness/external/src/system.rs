@@ -157,10 +157,7 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     fn parse(text: &str) -> Result<Self, String> {
-        let manifest: Self = toml::from_str(text).map_err(|error: toml::de::Error| {
-            let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
-            format!("line {line}: {}", error.message())
-        })?;
+        let manifest: Self = common::text::parse_toml(text)?;
         let Self { protocol, name, command, installation, .. } = &manifest;
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if *protocol != PROTOCOL {
@@ -201,7 +198,7 @@ impl System {
     /// [`SystemError::Manifest`].
     pub fn read(dir: &Path) -> Result<Self, SystemError> {
         let file = dir.join(MANIFEST);
-        let text = fs::read_to_string(&file).map_err(|error| error.to_string());
+        let text = common::text::read(&file).map_err(|error| error.to_string());
         let manifest = text.and_then(|text| Manifest::parse(&text));
         let manifest = manifest.map_err(|problem| SystemError::Manifest { file, problem })?;
         Ok(Self { dir: Some(dir.into()), manifest })

@@ -10,8 +10,6 @@ use anyhow::Context as _;
 use common::size::show_bytes;
 use flate2::read::MultiGzDecoder;
 
-/// Size limit for every file other than a table, such as an experiment definition or a manifest.
-const MAX_FILE_BYTES: u64 = 16_000_000;
 /// Size limit for tables. A table of a thousand trials with a hundred nodes is well below it.
 const MAX_TABLE_BYTES: u64 = 1_000_000_000;
 
@@ -41,26 +39,6 @@ pub fn check_self_contained(dir: &Path) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// Reads a settings file.
-///
-/// # Errors
-/// If the file cannot be read or exceeds the size limit.
-pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
-    read(File::open(path)?, MAX_FILE_BYTES)
-}
-
-/// Reads a settings file as text.
-///
-/// # Errors
-/// As [`bytes()`], and if the file is not UTF-8.
-pub fn text(path: &Path) -> io::Result<String> {
-    String::from_utf8(bytes(path)?).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.split(|byte| *byte == b'\n').count();
-        io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is not valid UTF-8"))
-    })
 }
 
 /// Reads a CSV table of a results folder. If `path` does not exist, reads its compressed form (`path` with
@@ -140,7 +118,7 @@ mod tests {
 
     #[test]
     fn an_endless_file_is_rejected_and_one_at_the_limit_is_accepted() {
-        assert_eq!(text(Path::new("/dev/zero")).unwrap_err().to_string(), "it is longer than 16.0 MB");
+        assert_eq!(read(io::repeat(0), 1000).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
         assert_eq!(read(&b"12345"[..], 5).unwrap(), b"12345");
         assert!(read(&b"12345"[..], 4).is_err());
     }

@@ -10,9 +10,12 @@ use crate::study::Study;
 /// A row of a report's CSV file.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Datum {
+    #[serde(with = "common::cell")]
     pub(crate) series: String,
     /// The value on the horizontal axis, or the name of a point.
+    #[serde(with = "common::cell")]
     pub(crate) at: String,
+    #[serde(with = "common::cell")]
     pub(crate) quantity: String,
     pub(crate) unit: &'static str,
     pub(crate) value: f64,

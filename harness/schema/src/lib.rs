@@ -4,7 +4,7 @@
 //!   plan, fault, link, inventory   the description of a run
 //!   experiment                     the description of many runs, and their table
 //!   control, identity              the controller's commands to a node, and the node's credentials
-//!   rows, results                  the tables and summaries of a results folder
+//!   rows, table, results           the tables and summaries of a results folder
 //!   units, shell, exit             the notation of quantities and commands, usage errors and exit codes
 //! ```
 //!
@@ -18,6 +18,7 @@ pub mod exit;
 pub mod experiment;
 pub mod fault;
 pub mod identity;
+mod input;
 pub mod inventory;
 pub mod link;
 pub mod plan;
@@ -25,6 +26,7 @@ pub mod resources;
 pub mod results;
 pub mod rows;
 pub mod shell;
+pub mod table;
 pub mod units;
 
 // Registers the backends.

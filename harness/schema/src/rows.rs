@@ -32,15 +32,16 @@ pub trait Row: Serialize + DeserializeOwned {
     }
 }
 
-/// Declares a row type. Each field is a column, described by the field's documentation.
+/// Declares a row type. Each field is a column, described by the field's documentation. A column with a user's text
+/// needs `#[serde(with = "common::cell")]`.
 #[macro_export]
 macro_rules! row {
     ($(#[doc = $about:literal])+ pub struct $name:ident {
-        $($(#[doc = $meaning:literal])+ pub $column:ident: $type:ty,)+
+        $($(#[doc = $meaning:literal])+ $(#[serde(with = $with:literal)])? pub $column:ident: $type:ty,)+
     }) => {
         $(#[doc = $about])+
         #[derive(Debug, Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-        pub struct $name { $($(#[doc = $meaning])+ pub $column: $type,)+ }
+        pub struct $name { $($(#[doc = $meaning])+ $(#[serde(with = $with)])? pub $column: $type,)+ }
 
         impl $crate::rows::Row for $name {
             const COLUMNS: &'static [$crate::rows::Column] = &[
@@ -528,6 +529,7 @@ row! {
 /// A row of elections.csv: an election after a fault of the aggregator.
 pub struct Election {
     /// The backend.
+    #[serde(with = "common::cell")]
     pub backend: String,
     /// Number of nodes.
     pub nodes: u64,

@@ -37,8 +37,8 @@ impl RunArgs {
     /// If the inventory, the topology or the trace is invalid.
     pub fn with_hosts(mut self) -> Result<Self, Usage> {
         let topology = self.cluster.topology.as_deref().map(Topology::load).transpose()?;
-        if let Some(Topology { source, left_out, .. }) = &topology {
-            self.warnings.extend(left_out.iter().map(|what| format!("--topology {source}: {what}")));
+        if let Some(Topology { source, warnings, .. }) = &topology {
+            self.warnings.extend(warnings.iter().map(|what| format!("--topology {source}: {what}")));
         }
 
         let hosts = self.cluster.inventory()?.map(|inventory| inventory.hosts.len());

@@ -264,9 +264,9 @@ pub struct ReportArgs {
 /// The subcommands of `harness data`.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
-    /// Check that the CIFAR-10 files are present and complete.
+    /// Check that the CIFAR-10 files are complete, and say whether they are the official ones.
     ///
-    /// Exits with code 1 if a file is missing or has the wrong size.
+    /// Exits with code 1 if a file is missing, has the wrong size or has an invalid label.
     Status {
         /// Location of CIFAR-10: a folder with its batch files, a folder that contains cifar-10-batches-bin
         /// or cifar-10-batches-py, or the .tar.gz archive.
@@ -313,7 +313,8 @@ pub enum DataCommand {
     },
     /// Download, verify and unpack CIFAR-10 (170 MB).
     ///
-    /// Files get their final names only after the archive's SHA-256 has been verified.
+    /// The download resumes after a broken or silent connection, and when you run the command again. Files get
+    /// their final names only after the archive's SHA-256 has been verified.
     Fetch {
         /// Folder in which to create cifar-10-batches-bin.
         dir: PathBuf,

@@ -1,9 +1,11 @@
 //! `harness experiment`: loads an experiment by name, file or folder, and runs its trials.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
+use controller::data::Dataset;
 use controller::place::netns::Namespace;
 use controller::record::Outcome;
 use report::{Report, Table, load};
@@ -60,7 +62,7 @@ impl ExperimentShowArgs {
             let remedy = "leave out --set, --only, --repetitions and --seed, or start a new experiment";
             return Err(Usage::option("experiment", &self.source, "it was already started", remedy));
         }
-        let manifest = Manifest::read(dir)?;
+        let mut manifest = Manifest::read(dir)?;
         let definition = load::definition(dir)?;
 
         let references = References::of_experiment(&definition, &manifest.folder);
@@ -113,7 +115,7 @@ impl ExperimentShowArgs {
         if let Some(text) = shipped::text_of(&self.source) {
             return Ok(text.to_owned());
         }
-        files::text(Path::new(&self.source)).map_err(|error| {
+        common::text::read(Path::new(&self.source)).map_err(|error| {
             let names = Vec::from_iter(shipped::SHIPPED.iter().map(|(name, _)| *name)).join(", ");
             let problem = format!("not a built-in experiment or a readable file ({error})");
             Usage::option("experiment", &self.source, problem, format!("name a file, or one of {names}"))
@@ -136,9 +138,9 @@ fn start(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
     if !args.yes {
         schedule.check_size()?;
     }
-    check_machine(&schedule, &args.out)?;
+    let datasets = check_machine(&schedule, &args.out)?;
 
-    let manifest = Manifest { part: args.part, ..Manifest::starting(&schedule) };
+    let manifest = Manifest { part: args.part, datasets, ..Manifest::starting(&schedule) };
     run_to_end(Recorder::create(&schedule, manifest, &args.out)?, args.quiet)
 }
 
@@ -158,7 +160,7 @@ fn resume(args: &ExperimentRunArgs, dir: &Path) -> anyhow::Result<Exit> {
     }
 
     preflight::check_writable("experiment", dir)?;
-    check_machine(&schedule, dir)?;
+    manifest.datasets.extend(check_machine(&schedule, dir)?);
     run_to_end(Recorder::resume(&schedule, manifest, dir)?, args.quiet)
 }
 
@@ -168,15 +170,16 @@ fn recorded_trials(dir: &Path) -> usize {
     study.experiments.iter().map(|experiment| experiment.trials.len()).sum()
 }
 
-/// Checks that this machine can run every cell, and write to `out`.
-pub(super) fn check_machine(schedule: &Schedule, out: &Path) -> Result<(), Usage> {
+/// Checks that this machine can run every cell, and write to `out`. Returns what the files of `--data` are.
+pub(super) fn check_machine(schedule: &Schedule, out: &Path) -> Result<BTreeSet<Dataset>, Usage> {
     print_warnings(schedule.cells.iter().flat_map(|cell| &cell.warnings));
+    let mut datasets = BTreeSet::new();
     for cell in &schedule.cells {
         let mut trial = cell.trial.clone();
         trial.out = out.to_owned();
-        preflight::check(&trial)?;
+        datasets.extend(preflight::check(&trial)?);
     }
-    Ok(())
+    Ok(datasets)
 }
 
 fn run_to_end(mut recorder: Recorder, quiet: bool) -> anyhow::Result<Exit> {
@@ -220,6 +223,7 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     let manifest = Manifest {
         trials: first.definition.trial_count(),
         parts: parts.sources(),
+        datasets: parts.datasets(),
         program: first.manifest.program.clone(),
         machine: first.manifest.machine.clone(),
         ..Manifest::starting(&schedule)

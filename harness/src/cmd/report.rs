@@ -58,7 +58,8 @@ fn read_document(file: &Path) -> anyhow::Result<Document> {
     let refuse = |problem: String| {
         Usage::option("--splice", file.display(), problem, "name a file with these two lines")
     };
-    let text = files::text(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
+    let text =
+        common::text::read_verbatim(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
     Ok(Document::parse(&text).map_err(refuse)?)
 }
 

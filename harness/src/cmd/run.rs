@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
+use controller::data::Dataset;
 use controller::progress::Progress;
 use controller::record::{Outcome, OwnerGuard};
 use controller::run::Setup;
@@ -63,16 +64,17 @@ pub(super) fn start(
     cluster: Option<PathBuf>,
     args: &ClusterArgs,
 ) -> anyhow::Result<Exit> {
-    preflight::check(&trial)?;
+    let dataset = preflight::check(&trial)?;
     cluster.as_deref().map(AddressFile::check).transpose()?;
     let rounds = trial.plan.job().map_or(0, |job| job.rounds);
     let progress = Progress::new(rounds, args.quiet);
-    announce(&trial, &progress);
+    announce(&trial, dataset, &progress);
     // A resumed run writes to the stores in the earlier folder.
     let _owner = earlier.as_ref().map(|earlier| OwnerGuard(earlier.dir.clone()));
     let setup = Setup {
         rounds_before: earlier.as_ref().map_or(0, |earlier| earlier.rounds),
         resumed_from: earlier.map(|earlier| earlier.dir),
+        dataset,
         ..Setup::new(trial, shell::own_command())
     };
     let seed = setup.trial.plan.seed();
@@ -106,12 +108,15 @@ pub(super) fn random_seed() -> u64 {
 }
 
 /// Prints warnings and notes that affect how to read the results.
-fn announce(trial: &Trial, progress: &Progress) {
+fn announce(trial: &Trial, dataset: Option<Dataset>, progress: &Progress) {
     for warning in build_warnings() {
         progress.warn(warning);
     }
     for warning in trial.plan.backend.rules().warnings() {
         progress.warn(&warning);
+    }
+    if dataset == Some(Dataset::Unofficial) {
+        progress.note(&format!("--data: {}", Dataset::Unofficial.describe()));
     }
     if trial.plan.job().is_some_and(|job| job.data.is_none() && job.engine != EngineKind::None) {
         progress.note(&format!(

@@ -16,12 +16,12 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates the table `name` in `dir`, and returns it with its contents. Removes an incomplete
+    /// Opens or creates the table `name` in `dir`. Removes an incomplete
     /// last line, which a crash may have left behind.
     ///
     /// # Errors
     /// Returns [`Usage`] if another process has opened the table. Also fails on I/O errors.
-    pub(crate) fn open(dir: &Path, name: &str) -> anyhow::Result<(Self, Vec<u8>)> {
+    pub(crate) fn open(dir: &Path, name: &str) -> anyhow::Result<Self> {
         let path = dir.join(name);
         let context = || format!("cannot use {}", path.display());
         files::decompress_table(dir, name)?;
@@ -35,11 +35,10 @@ impl Journal {
             }
             locked => locked.with_context(context)?,
         }
-        let mut text = files::table(&path).with_context(context)?;
-        text.truncate(complete_lines(&text).len());
+        let text = files::table(&path).with_context(context)?;
         // Truncate the file instead of replacing it, because a new file would not carry the lock.
-        file.set_len(text.len() as u64).with_context(context)?;
-        Ok((Self { path, file }, text))
+        file.set_len(complete_lines(&text).len() as u64).with_context(context)?;
+        Ok(Self { path, file })
     }
 
     /// Appends `lines` and waits until they are on disk.

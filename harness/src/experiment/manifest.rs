@@ -1,8 +1,10 @@
 //! The `manifest.json` of an experiment's results folder, which records how the experiment was started and
 //! how far it has got.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use controller::data::Dataset;
 use controller::host::machine::{Machine, Program};
 use controller::record::{Outcome, Versions};
 use node::clock;
@@ -67,6 +69,9 @@ pub struct Manifest {
     pub trials_failed: u64,
     pub program: Program,
     pub machine: Machine,
+    /// What the files of `--data` are, if the trials read any on this machine.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub datasets: BTreeSet<Dataset>,
     /// The `--part` that this folder holds, or `None` if it holds the whole experiment.
     pub part: Option<Part>,
     /// The source of each part, if these results were merged.
@@ -92,6 +97,7 @@ impl Manifest {
             trials_failed: 0,
             program: Program::this(),
             machine: Machine::this(),
+            datasets: BTreeSet::new(),
             part: None,
             parts: Vec::new(),
         }
@@ -108,18 +114,18 @@ impl Manifest {
             files::check_self_contained(dir).map_err(Usage)?;
         }
 
-        let text = files::bytes(&dir.join("manifest.json")).map_err(|error| {
+        let text = common::text::read(&dir.join("manifest.json")).map_err(|error| {
             refuse(format!("not an experiment's folder (manifest.json: {error})"), another)
         })?;
         let damaged =
             |error: serde_json::Error| refuse(format!("its manifest is invalid ({error})"), another);
-        let versions: Versions = serde_json::from_slice(&text).map_err(damaged)?;
+        let versions: Versions = serde_json::from_str(&text).map_err(damaged)?;
         if versions.kind.as_deref() != Some(KIND) {
             let kind = versions.kind.as_deref().unwrap_or("run");
             return Err(refuse(format!("the results of a single {kind}, not of an experiment"), another));
         }
         versions.check().map_err(|problem| refuse(problem, "use the program that wrote it"))?;
-        serde_json::from_slice(&text).map_err(damaged)
+        serde_json::from_str(&text).map_err(damaged)
     }
 
     pub fn resume(&mut self) {

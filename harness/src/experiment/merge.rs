@@ -1,10 +1,11 @@
 //! Merges the parts of an experiment from several machines into one folder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use controller::data::Dataset;
 use controller::host::machine::Program;
 use report::load;
 use schema::exit::Usage;
@@ -100,6 +101,10 @@ impl Parts {
 
     pub(crate) fn first(&self) -> &Folder {
         &self.folders[0]
+    }
+
+    pub(crate) fn datasets(&self) -> BTreeSet<Dataset> {
+        self.folders.iter().flat_map(|folder| folder.manifest.datasets.iter().copied()).collect()
     }
 
     pub(crate) fn sources(&self) -> Vec<Source> {

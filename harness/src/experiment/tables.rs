@@ -56,16 +56,16 @@ impl Tables {
     /// Opens existing tables and removes the data of unfinished trials.
     ///
     /// # Errors
-    /// Returns [`Usage`] if another process is writing to them or trials.csv has different columns. Also
+    /// Returns [`Usage`] if another process is writing to them or another program has saved them. Also
     /// fails on I/O errors.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
-        let (trials, text) = Journal::open(dir, TRIALS)?;
-        if !text.starts_with(&line(TrialRow::header())?) {
-            let problem = "its trials.csv has the columns of another version of this program";
-            let remedy = "use the program that wrote it, or start a new experiment";
-            return Err(Usage::option("experiment", dir.display(), problem, remedy).into());
+        // Check first, because what looks like the rest of an unfinished trial is removed below.
+        check_header(dir, TRIALS, &line(TrialRow::header())?)?;
+        for name in GATHERED.iter().filter(|name| files::has_table(&dir.join(name))) {
+            check_header(dir, name, format!("{KEY},").as_bytes())?;
         }
 
+        let trials = Journal::open(dir, TRIALS)?;
         let outcomes = rows_of(dir)?.iter().map(|row| (row.trial, row.outcome)).collect();
         let tables = Self { dir: dir.to_owned(), outcomes, trials };
         for name in GATHERED {
@@ -147,12 +147,27 @@ pub(super) fn trial_dir(dir: &Path, trial: u64) -> PathBuf {
     dir.join(RAW).join(trial.to_string())
 }
 
+/// Checks that the table `name` begins with `start`, and has whole lines, as this program writes it.
+fn check_header(dir: &Path, name: &str, start: &[u8]) -> anyhow::Result<()> {
+    let path = dir.join(name);
+    let text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    if complete_lines(&text).starts_with(start) {
+        return Ok(());
+    }
+
+    let problem = format!("its {name} was saved by a spreadsheet or by another version of this program");
+    let remedy = "restore the file, use the program that wrote it, or start a new experiment";
+    Err(Usage::option("experiment", dir.display(), problem, remedy).into())
+}
+
 /// Reads the complete rows of trials.csv in `dir`.
 pub(super) fn rows_of(dir: &Path) -> anyhow::Result<Vec<TrialRow>> {
     let path = dir.join(TRIALS);
     let text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let rows: csv::Result<_> = csv::Reader::from_reader(complete_lines(&text)).deserialize().collect();
-    rows.with_context(|| format!("cannot parse {}", path.display()))
+    // Only a table that a crash has cut off lacks the end of its last line.
+    let text = Some(complete_lines(&text)).filter(|lines| !lines.is_empty()).unwrap_or(&text);
+    let rows = schema::table::parse(text);
+    Ok(rows.map_err(|problem| Usage(format!("{}: {problem}; restore the file", path.display())))?)
 }
 
 /// Rewrites the table `name` so that it keeps only the complete rows of the trials in `done`.
@@ -282,6 +297,20 @@ mod tests {
 
         reopened(dir.path());
         assert_eq!(names.map(|name| raw.join(name).exists()), [false, false, true, true, true]);
+    }
+
+    #[test]
+    fn a_table_that_a_spreadsheet_has_saved_is_refused_and_not_emptied() {
+        for (name, old, new) in [(TRIALS, "\n", "\r"), ("rounds.csv", "\n", "\r"), ("rounds.csv", ",", ";")] {
+            let dir = tempfile::tempdir().unwrap();
+            finish(&mut Tables::create(dir.path()).unwrap(), 1, Completed);
+            let saved = read(dir.path(), name).replace(old, new);
+            fs::write(dir.path().join(name), &saved).unwrap();
+
+            let error = Tables::open(dir.path()).unwrap_err().to_string();
+            assert!(error.contains(&format!("its {name} was saved by a spreadsheet")), "{error}");
+            assert_eq!(read(dir.path(), name), saved);
+        }
     }
 
     #[test]

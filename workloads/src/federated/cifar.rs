@@ -126,7 +126,11 @@ pub enum Location {
 }
 
 impl Location {
-    pub(super) fn open(path: &Path) -> Result<Self, DataError> {
+    /// Finds the files at `path`, as [`Source::open`](super::Source::open) does.
+    ///
+    /// # Errors
+    /// If a file is missing or has the wrong size.
+    pub fn open(path: &Path) -> Result<Self, DataError> {
         let location = Self::at(path)?;
         match &location {
             Self::Folder(folder) => {
@@ -164,7 +168,10 @@ impl Location {
     }
 
     /// If this copy of the dataset holds only one node's shard, returns the ID of that shard.
-    pub(super) fn shard(&self) -> Result<Option<ShardId>, DataError> {
+    ///
+    /// # Errors
+    /// If the shard file is unreadable or invalid.
+    pub fn shard(&self) -> Result<Option<ShardId>, DataError> {
         let (path, id) = match self {
             Self::Folder(folder) => {
                 let path = folder.join(SHARD_FILE);
@@ -209,8 +216,11 @@ impl Location {
     }
 
     /// Calls `each(index, record)` for every example of a split, and checks all labels. The files of an
-    /// archive are visited in archive order.
-    fn scan(&self, split: Split, mut each: impl FnMut(u32, &Record)) -> Result<(), DataError> {
+    /// archive are visited in archive order. A record is the label, followed by the pixels.
+    ///
+    /// # Errors
+    /// If a file is unreadable or a label is invalid.
+    pub fn scan(&self, split: Split, mut each: impl FnMut(u32, &Record)) -> Result<(), DataError> {
         match self {
             Self::Folder(folder) => {
                 for (number, name) in files(split).iter().enumerate() {

@@ -15,6 +15,7 @@ use utoipa_axum::routes;
 
 use super::{Answer, CheckpointInfo};
 use crate::Error;
+use crate::error::check_size;
 use crate::http::extract::{Code, Json, Path, Problem, Query, Ready, has_content_type};
 use crate::http::{TAR, archive};
 use crate::jobs::{Activity, Fence, JobName, Jobs, PutOptions, Readiness, Saved, Stored};
@@ -349,9 +350,14 @@ async fn receive(
     headers: &HeaderMap,
     body: &mut (impl Stream<Item = Result<Bytes, axum::Error>> + Unpin),
 ) -> Result<PinnedBlob, Error> {
+    let length = headers.get("content-length").and_then(|length| length.to_str().ok()?.parse().ok());
+    let announced_bytes: u64 = length.unwrap_or(0);
     if has_content_type(headers, TAR) {
+        check_size(announced_bytes.saturating_sub(archive::MAX_OVERHEAD_BYTES))?;
         return archive::read(body, jobs.store().blobs().upload_folder().of_slot(job.slot())).await;
     }
+
+    check_size(announced_bytes)?;
     let mut upload = jobs.store().blobs().upload_file().of_slot(job.slot());
     while let Some(bytes) = body.next().await {
         upload.write(&bytes.map_err(archive::incomplete)?).await?;

@@ -20,7 +20,7 @@ use schema::inventory::Host;
 use workloads::federated::shard::{self, Pool, ShardId, ShardPlan};
 use workloads::federated::{Examples, PIXELS, Partition, SHARD_FILE, Source, Split};
 
-use crate::data::BATCHES_DIR;
+use crate::data::{BATCHES_DIR, FILE_RECORDS};
 
 /// The batch files and the split that each belongs to.
 const FILES: [(&str, Split); 6] = [
@@ -31,7 +31,6 @@ const FILES: [(&str, Split); 6] = [
     ("data_batch_5.bin", Split::Train),
     ("test_batch.bin", Split::Test),
 ];
-const FILE_RECORDS: usize = 10_000;
 
 /// Writes one archive per node into `dir`, from the dataset at `from`, and returns their paths. Node i's
 /// archive is named after the i-th of `hosts`, or else `node-N.tar.gz`. The output is deterministic.

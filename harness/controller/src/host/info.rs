@@ -55,6 +55,9 @@ pub struct HostInfo {
     pub program_digest: Option<Digest>,
     pub has_torch: bool,
     pub data_refused: Option<String>,
+    /// What the files of `--data` are, if they were accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dataset: Option<data::Dataset>,
     /// The Linux capabilities that the program lacks for capturing packets. `None` if it has them all.
     pub missing_capabilities: Option<String>,
 }
@@ -102,6 +105,7 @@ impl HostInfo {
         // Test the ports only if the host has the node's address. Otherwise every bind would fail, all for
         // the same reason.
         let address = interface.is_some().then_some(needs.address);
+        let data = needs.data.as_deref().map(|path| data::check(path, needs.piece.as_slice()));
 
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -114,11 +118,8 @@ impl HostInfo {
             program_digest: fs::read(PROGRAM).ok().map(|bytes| Digest::of(&bytes)),
             has_torch: cfg!(feature = "torch"),
             offloads,
-            data_refused: needs
-                .data
-                .as_deref()
-                .and_then(|data| data::check(data, needs.piece.as_slice()).err())
-                .map(|error| error.to_string()),
+            data_refused: data.clone().and_then(Result::err).map(|error| error.to_string()),
+            dataset: data.and_then(Result::ok),
             missing_capabilities: capability::missing(&[NET_RAW]),
             driver: interface.as_deref().and_then(driver),
             interface,

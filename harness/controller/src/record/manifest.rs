@@ -10,6 +10,7 @@ use schema::plan::{PlacementKind, Trial};
 use schema::results::LAYOUT;
 use serde::{Deserialize, Serialize};
 
+use crate::data::Dataset;
 use crate::host::machine::{Machine, Program};
 use crate::place::HostRecord;
 
@@ -140,6 +141,9 @@ pub struct Manifest {
     pub rounds_before: u64,
     /// The seed from which all random choices of the run are derived.
     pub seed: u64,
+    /// What the files of `--data` are on this machine. Other hosts have their own entries in `hosts`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dataset: Option<Dataset>,
     /// Start in UTC, RFC 3339.
     pub started_utc: String,
     /// Start of the run on the controller's CLOCK_MONOTONIC_RAW.
@@ -187,6 +191,7 @@ impl Manifest {
             resumed_from: None,
             rounds_before: 0,
             seed: trial.plan.seed(),
+            dataset: None,
             started_utc: clock::utc_rfc3339(clock::utc_now()),
             started_ns: clock::monotonic_ns(),
             ended_utc: None,

@@ -155,7 +155,7 @@ impl Controller {
         progress: Progress,
         stops: mpsc::Receiver<Stop>,
     ) -> anyhow::Result<Self> {
-        let Setup { mut trial, resumed_from, rounds_before, command, issue, timeouts } = setup;
+        let Setup { mut trial, resumed_from, rounds_before, dataset, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
         all_nodes.extend(schema::identity::trainers_of(&trial.plan));
@@ -169,6 +169,7 @@ impl Controller {
         let mut manifest = Manifest::starting(&trial, timeouts.timers(&trial.plan), command);
         manifest.resumed_from = resumed_from;
         manifest.rounds_before = rounds_before;
+        manifest.dataset = dataset;
         manifest.hosts = placement.hosts();
         if let Some(folder) = &folder {
             manifest.trial.plan.disk = Some(folder.relative_to(&dir));

@@ -15,6 +15,8 @@ pub struct Setup {
     pub resumed_from: Option<PathBuf>,
     /// The last round that earlier runs finished, or 0.
     pub rounds_before: u64,
+    /// What the files of `--data` are, if this machine reads them.
+    pub dataset: Option<crate::data::Dataset>,
     /// The command line, as it was given.
     pub command: String,
     /// Creates the nodes' credentials.
@@ -32,6 +34,7 @@ impl Setup {
             trial,
             resumed_from: None,
             rounds_before: 0,
+            dataset: None,
             command,
             issue: if simulated { identity::none } else { identity::issue },
             timeouts,

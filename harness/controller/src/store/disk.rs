@@ -68,12 +68,12 @@ impl Label {
     /// If the file cannot be read or has another layout version.
     pub fn read(dir: &Path) -> Result<Option<Self>, Usage> {
         let refuse = |problem: String| Usage::option("--store", dir.display(), problem, OTHER_FOLDER);
-        let text = match files::bytes(&dir.join(CLUSTER_FILE)) {
+        let text = match common::text::read(&dir.join(CLUSTER_FILE)) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(refuse(format!("{CLUSTER_FILE} cannot be read ({error})"))),
         };
-        let label: Self = serde_json::from_slice(&text)
+        let label: Self = serde_json::from_str(&text)
             .map_err(|error| refuse(format!("{CLUSTER_FILE} is invalid ({error})")))?;
         if label.layout != LAYOUT {
             return Err(refuse(format!("{CLUSTER_FILE} has layout {}, not {LAYOUT}", label.layout)));

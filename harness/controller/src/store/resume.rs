@@ -33,13 +33,13 @@ impl Earlier {
             files::check_self_contained(dir).map_err(Usage)?;
         }
 
-        let text = files::bytes(&dir.join("manifest.json"))
+        let text = common::text::read(&dir.join("manifest.json"))
             .map_err(|error| refuse(format!("not a results folder (manifest.json: {error})"), another))?;
         let damaged =
             |error: serde_json::Error| refuse(format!("its manifest is invalid ({error})"), another);
-        let versions: Versions = serde_json::from_slice(&text).map_err(damaged)?;
+        let versions: Versions = serde_json::from_str(&text).map_err(damaged)?;
         versions.check().map_err(|problem| refuse(problem, "use the program that wrote it"))?;
-        let manifest: Manifest = serde_json::from_slice(&text).map_err(damaged)?;
+        let manifest: Manifest = serde_json::from_str(&text).map_err(damaged)?;
         if manifest.outcome == Outcome::Completed {
             return Err(refuse("the run is complete".into(), "start a new run"));
         }
@@ -93,10 +93,9 @@ impl Earlier {
 /// Returns the newest round in rounds.csv. A killed controller may have left a partial last row, or no rows.
 fn newest_round(dir: &Path) -> u64 {
     let text = files::table(&dir.join("rounds.csv")).unwrap_or_default();
-    let rounds = text.split(|byte| *byte == b'\n').filter_map(|row| {
-        let (round, _) = std::str::from_utf8(row).ok()?.split_once(',')?;
-        round.parse().ok()
-    });
+    let rows = csv::ReaderBuilder::new().flexible(true).from_reader(text.as_slice()).into_records();
+    // The number is whole if another cell follows it.
+    let rounds = rows.flatten().filter(|row| row.len() > 1).filter_map(|row| row[0].parse().ok());
     rounds.max().unwrap_or(0)
 }
 

@@ -68,10 +68,10 @@ impl ClusterAddress {
             let remedy = "name the file that `harness run --workload kv --cluster FILE` writes while it runs";
             Usage::option("--cluster", file.display(), problem, remedy)
         };
-        let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
+        let text = common::text::read(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
         // Discard the parse error, which could quote the private key.
-        let cluster: Self =
-            serde_json::from_slice(&text).map_err(|_| refuse("is not a cluster file".into()))?;
+        let cluster: Self = serde_json::from_str(&text)
+            .map_err(|error| refuse(format!("is not a cluster file (line {})", error.line())))?;
         if cluster.layout != LAYOUT || cluster.nodes.is_empty() {
             return Err(refuse("was written by another version of this program".into()));
         }

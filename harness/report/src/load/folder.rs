@@ -99,7 +99,7 @@ impl Folder {
     /// An unreadable table does not count as empty, so that reading it reports the real error.
     fn is_empty(&self, table: &str) -> bool {
         match files::table(&self.dir.join(table)) {
-            Ok(text) => !text.trim_ascii().contains(&b'\n'),
+            Ok(text) => !text.trim_ascii().iter().any(|byte| b"\r\n".contains(byte)),
             Err(error) => error.kind() == ErrorKind::NotFound,
         }
     }
@@ -129,13 +129,8 @@ impl Folder {
         let file = self.dir.join(table);
         let text = files::table(&file).map_err(|error| damaged(&self.dir, table, error))?;
 
-        let rows = csv::Reader::from_reader(text.as_slice()).into_deserialize().zip(1_u64..);
-        let rows = rows.map(|(row, number)| {
-            row.map_err(|error| {
-                Usage(format!("{}: row {number} cannot be read ({error}); {RESTORE}", file.display()))
-            })
-        });
-        rows.collect()
+        schema::table::parse(&text)
+            .map_err(|problem| Usage(format!("{}: {problem}; {RESTORE}", file.display())))
     }
 
     /// Adds the rows of the other tables to `trials`, which are ordered by number.
@@ -184,8 +179,8 @@ pub(super) fn is_run(dir: &Path) -> bool {
 }
 
 pub(super) fn read_json(dir: &Path, name: &str) -> Result<Value, Usage> {
-    let bytes = files::bytes(&dir.join(name)).map_err(|error| damaged(dir, name, error))?;
-    serde_json::from_slice(&bytes).map_err(|error| damaged(dir, name, error))
+    let text = common::text::read(&dir.join(name)).map_err(|error| damaged(dir, name, error))?;
+    serde_json::from_str(&text).map_err(|error| damaged(dir, name, error))
 }
 
 fn damaged(dir: &Path, name: &str, error: impl Display) -> Usage {

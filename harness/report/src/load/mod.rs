@@ -60,7 +60,7 @@ pub fn read(dirs: &[PathBuf]) -> Result<Study, Usage> {
 /// Fails if it is missing or invalid.
 pub fn definition(dir: &Path) -> Result<Definition, Usage> {
     let path = dir.join(DEFINITION);
-    let text = files::text(&path)
+    let text = common::text::read(&path)
         .map_err(|error| refuse(&path, format!("cannot be read ({error})"), "restore it"))?;
     Definition::parse(&text, path.display())
 }

@@ -108,11 +108,8 @@ impl Definition {
     /// # Errors
     /// Returns the first syntax error or unknown key, or the error of [`check`](Self::check).
     pub fn parse(text: &str, origin: impl Display) -> Result<Self, Usage> {
-        let mut definition: Self = toml::from_str(text).map_err(|error| {
-            let offset = error.span().map_or(0, |span| span.start);
-            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
-            Usage(format!("{origin}: line {line}: {}", error.message().replace('\n', " ")))
-        })?;
+        let mut definition: Self =
+            common::text::parse_toml(text).map_err(|problem| Usage(format!("{origin}: {problem}")))?;
 
         let checked = definition.inherit().and_then(|()| definition.check());
         checked.map_err(|error| Usage(format!("{origin}: {error}")))?;

@@ -24,14 +24,18 @@ pub struct TrialRow {
     /// Trial number, from 1.
     pub trial: u64,
     /// Name of the setting.
+    #[serde(with = "common::cell")]
     pub setting: String,
     /// Name of the point, in a sweep.
+    #[serde(with = "common::cell")]
     pub point: String,
     /// Name of the store.
+    #[serde(with = "common::cell")]
     pub store: String,
     /// Trials with the same seed are compared in pairs.
     pub seed: u64,
     /// The store's backend or external system.
+    #[serde(with = "common::cell")]
     pub backend: String,
     /// Whether the trial was simulated.
     pub simulated: bool,
@@ -116,6 +120,7 @@ pub struct TrialRow {
     /// Longest time in which operations were due but none was acknowledged.
     pub longest_gap_ns: Option<u64>,
     /// Why the trial did not complete.
+    #[serde(with = "common::cell")]
     pub reason: String,
 }
 }

@@ -18,6 +18,7 @@
 //! alive, such as a partition, is repaired after its `for:` duration, or at the latest when the job finishes.
 //! A [`Change`] adds or removes a member and uses the same triggers.
 
+mod availability;
 mod change;
 mod cut;
 pub mod replay;

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 
 use replication::NodeId;
-use serde::Deserialize;
 
+use super::availability::{self, Event, Step};
 use super::{Change, Fault, Kind, MAX_TIME, When, Who};
 use crate::exit::Usage;
-use crate::link::{line_of, read_input};
+use crate::input;
 use crate::units::nanoseconds;
 
 /// The name of the built-in example trace, which is synthetic.
@@ -20,21 +20,6 @@ pub const BUILT_IN: &str = "spot";
 /// Unless the number of nodes is given, a run starts when this many machines are present: the smallest cluster
 /// whose majority survives a failure.
 const ENOUGH_MACHINES: usize = 3;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    Arrives,
-    Departs,
-    Fails,
-    Recovers,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-struct Event {
-    at_s: f64,
-    step: Step,
-    machine: String,
-}
 
 /// The initial cluster size, faults and joins that reproduce an availability trace in a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -64,7 +49,7 @@ impl Replay {
         }
         let replay = match source {
             BUILT_IN => Self::parse(include_str!("../../profiles/spot.csv"), nodes, speed),
-            _ => read_input(Path::new(source)).and_then(|text| Self::parse(&text, nodes, speed)),
+            _ => input::read(Path::new(source)).and_then(|text| Self::parse(&text, nodes, speed)),
         };
         replay.map_err(|problem| {
             Usage::option("--availability", source, problem, "see `harness docs networks`")
@@ -76,8 +61,7 @@ impl Replay {
     /// # Errors
     /// If the input is invalid. The error gives the line number and the problem.
     pub fn parse(text: &str, nodes: Option<u64>, speed: f64) -> Result<Self, String> {
-        let events =
-            if text.trim_start().starts_with('[') { parse_outages(text)? } else { parse_spot(text)? };
+        let events = availability::parse(text)?;
         let start = match nodes {
             Some(nodes) => Start::find(&events, nodes.max(2) as usize),
             None => Start::find(&events, ENOUGH_MACHINES).or_else(|_| Start::find(&events, 2)),
@@ -204,80 +188,6 @@ impl<'a> Replayer<'a> {
     }
 }
 
-/// Parses lines of `milliseconds,add|remove,name`, the format of the spot-instance traces of the Bamboo
-/// project (see docs/NETWORKS.md).
-fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
-    let mut events = Vec::<Event>::new();
-    let mut is_present = BTreeMap::new();
-    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-        let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-        let malformed = || format!("line {number}: expected MILLISECONDS,add|remove,NAME");
-        let [time, step @ ("add" | "remove"), machine] = &fields[..] else { return Err(malformed()) };
-        let at_ms: u64 = time.parse().map_err(|_| malformed())?;
-        if machine.is_empty() {
-            return Err(format!("line {number}: the machine has no name"));
-        }
-        let at_s = at_ms as f64 / 1e3;
-        let arrives = *step == "add";
-        if events.last().is_some_and(|last| last.at_s > at_s) {
-            return Err(format!("line {number}: times must not decrease"));
-        }
-        if is_present.insert(*machine, arrives).unwrap_or(false) == arrives {
-            let state = if arrives { "already" } else { "not" };
-            return Err(format!("line {number}: {machine} is {state} present"));
-        }
-        let step = if arrives { Step::Arrives } else { Step::Departs };
-        events.push(Event { at_s, step, machine: (*machine).into() });
-    }
-    Ok(events)
-}
-
-/// The start or end of a machine's outage, in the format of the InfiniteHBD fault trace (see
-/// docs/NETWORKS.md).
-#[derive(Deserialize)]
-struct Outage {
-    node_id: serde_json::Value,
-    /// Time of the event, in days.
-    event_time: f64,
-    event_type: String,
-}
-
-/// Parses a list of [`Outage`] events. Every machine in it is present from the start.
-fn parse_outages(text: &str) -> Result<Vec<Event>, String> {
-    let list: Vec<&serde_json::value::RawValue> =
-        serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let mut events = Vec::new();
-    for raw in list {
-        let event = serde_json::from_str::<Outage>(raw.get()).ok().and_then(|outage| {
-            let step = match outage.event_type.as_str() {
-                "fault_start" => Step::Fails,
-                "fault_end" => Step::Recovers,
-                _ => return None,
-            };
-            let at_s = outage.event_time * 86_400.0;
-            let machine = outage.node_id.to_string();
-            (at_s.is_finite() && at_s >= 0.0).then_some(Event { at_s, step, machine })
-        });
-        events.push(event.ok_or_else(|| {
-            let line = line_of(text, raw.get());
-            format!(
-                "line {line}: expected node_id, event_time in days, and event_type fault_start or fault_end"
-            )
-        })?);
-    }
-
-    // If an outage starts and ends at the same time, sort its start before its end.
-    events.sort_by(|a, b| {
-        a.at_s.total_cmp(&b.at_s).then((a.step == Step::Recovers).cmp(&(b.step == Step::Recovers)))
-    });
-    let mut seen = std::collections::BTreeSet::new();
-    let machines = events.iter().filter(|event| seen.insert(&event.machine));
-    let arrivals: Vec<Event> = machines
-        .map(|event| Event { at_s: 0.0, step: Step::Arrives, machine: event.machine.clone() })
-        .collect();
-    Ok([arrivals, events].concat())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -335,23 +245,8 @@ mod tests {
     }
 
     #[test]
-    fn invalid_traces_are_refused_with_their_line() {
-        for (text, expected) in [
-            ("0,add,a\n0,join,b\n", "line 2: expected"),
-            ("5,add,a\n4,add,b\n", "line 2: times"),
-            ("0,add,a\n\n1,remove,b\n", "line 3: b is not present"),
-            ("0,add,a\n1,add,a\n", "line 2: a is already present"),
-            (
-                "[\n{\"node_id\": 1, \"event_time\": -1, \"event_type\": \"fault_end\"}]",
-                "line 2: expected node_id",
-            ),
-            ("0,add,a\n0,add,\n", "line 2: the machine has no name"),
-            ("[\n{", "line 2"),
-            ("", "it has at most 0 machines"),
-        ] {
-            let error = Replay::parse(text, None, 1.0).unwrap_err();
-            assert!(error.contains(expected), "{text}: {error}");
-        }
+    fn an_empty_trace_is_refused_and_the_example_has_ten_machines() {
+        assert!(Replay::parse("", None, 1.0).unwrap_err().contains("it has at most 0 machines"));
         assert_eq!(Replay::load(BUILT_IN, None, 1.0).unwrap().nodes, 10);
     }
 

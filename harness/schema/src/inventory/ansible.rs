@@ -45,6 +45,11 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
     inventory.push(path);
     let mut command = Command::new(PROGRAM);
     command.arg("--list").arg(inventory).envs(SETTINGS).stdin(Stdio::null());
+    if is_yaml {
+        // Ansible knows these extensions only in lower case.
+        let extension = path.extension().unwrap_or_default().display();
+        command.env("ANSIBLE_INVENTORY_PLUGIN_EXTS", format!(".{extension}"));
+    }
     let output = match command.output() {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(cause) => return Err(error(format!("{PROGRAM} cannot be started ({cause})"))),

@@ -220,6 +220,7 @@ fn look_up(name: &str) -> Result<Ipv4Addr, InventoryError> {
 pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
     let remedy = "`harness docs boards` has an example";
     let invalid = |error: InventoryError| Usage::option("--inventory", path.display(), error, remedy);
+    let rejected = |error: InventoryError| invalid(blame_encoding(path, error));
 
     // Check the path first, because Ansible would accept a folder, and gives no clear error for a missing
     // file.
@@ -228,16 +229,27 @@ pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
         return Err(invalid(error("not a file")));
     }
 
-    let listing = ansible::list(path, is_yaml(path)).map_err(invalid)?.ok_or_else(|| {
+    let listing = ansible::list(path, is_yaml(path)).map_err(rejected)?.ok_or_else(|| {
         let remedy = "install Ansible (apt-get install ansible-core), or list the hosts with --hosts";
         Usage::option("--inventory", path.display(), "ansible-inventory was not found", remedy)
     })?;
-    hosts(&listing, group).map_err(invalid)
+    hosts(&listing, group).map_err(rejected)
+}
+
+/// Names the cause of `problem` if it is how the file was saved, because Ansible takes such bytes for host names.
+fn blame_encoding(path: &Path, problem: InventoryError) -> InventoryError {
+    match common::text::read_verbatim(path) {
+        Err(cause) => error(format!("{cause} ({problem})")),
+        Ok(text) if text.starts_with('\u{feff}') && !is_yaml(path) => {
+            error("Ansible cannot read its byte order mark; save it as UTF-8 without a BOM")
+        }
+        Ok(_) => problem,
+    }
 }
 
 /// Returns whether the file extension indicates YAML, which includes JSON.
 fn is_yaml(path: &Path) -> bool {
-    path.extension().is_some_and(|ending| ["yml", "yaml", "json"].iter().any(|known| ending == *known))
+    ["yml", "yaml", "json"].iter().any(|extension| common::text::has_extension(path, extension))
 }
 
 #[cfg(test)]

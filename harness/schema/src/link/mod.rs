@@ -27,13 +27,16 @@
 //! needs `--placement netns` and a kernel with netem.
 
 mod kind;
+mod mesh;
 mod topology;
 mod trace;
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use common::text::{has_extension, parse_toml};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
@@ -41,9 +44,11 @@ use transport::quic::impair::Impairment;
 use transport::route::Trace;
 
 pub use self::kind::LinkKind;
-pub use self::topology::{Hop, RadioLink, Shape, Topology, neighbours, parse as parse_topology};
+pub use self::mesh::{Hop, RadioLink, neighbours};
+pub use self::topology::{Shape, Topology, parse as parse_topology};
 pub use self::trace::parse_trace;
 use crate::exit::Usage;
+use crate::input;
 
 /// Built-in profiles.
 const BUILT_IN: [(&str, &str); 3] = [
@@ -62,6 +67,8 @@ const PACKETS_PER_ACCESS: f64 = 8.0;
 const MAX_ROUND_TRIP_MS: f64 = 8000.0;
 /// Size of netem's queue at each node: the number of delayed packets that it can hold before it drops any.
 const NETEM_QUEUE_PACKETS: u32 = 16_384;
+/// The lowest rate of a link.
+const MIN_MBIT_PER_S: f64 = 0.001;
 /// The highest rate that `--link` accepts, which is more than any single host can send.
 const MAX_MBIT_PER_S: f64 = 100_000.0;
 /// Minimum size of the token bucket that limits a link's rate. A smaller bucket would run empty between two
@@ -313,9 +320,9 @@ impl Link {
         ];
         for (name, rate) in rates {
             if let Some(rate) = rate
-                && !(rate > 0.001 && rate <= MAX_MBIT_PER_S)
+                && !(rate > MIN_MBIT_PER_S && rate <= MAX_MBIT_PER_S)
             {
-                return Some(format!("{name} must be above 0.001 and at most {MAX_MBIT_PER_S}"));
+                return Some(format!("{name} must be above {MIN_MBIT_PER_S} and at most {MAX_MBIT_PER_S}"));
             }
         }
 
@@ -372,12 +379,8 @@ fn burst_bytes(bytes_per_s: u64) -> u64 {
 /// # Errors
 /// If the text is malformed (the error names the line) or a setting is invalid.
 pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
-    let link: Link = toml::from_str(text).map_err(|error| {
-        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or("");
-        let line = before.matches('\n').count() + 1;
-        let problem = error.message().replace('\n', " ").replace("expected f64", "expected a number");
-        Usage::option("--link", name, format_args!("line {line}: {problem}"), "see `harness docs networks`")
-    })?;
+    let link: Link = parse_toml(text)
+        .map_err(|problem| Usage::option("--link", name, problem, "see `harness docs networks`"))?;
     let Some(problem) = link.contradiction() else { return Ok(link) };
     // Find the line to name in the error. Most error messages start with the name of the invalid setting, so
     // look for the line that assigns it.
@@ -394,30 +397,29 @@ pub fn is_file(name: &str, folder: &Path) -> bool {
 }
 
 fn is_profile(name: &str) -> bool {
-    Path::new(name).extension().is_some_and(|extension| extension == "toml")
-}
-
-/// Reads a user-supplied file. The error is a message suitable for a [`Usage`] error.
-pub(crate) fn read_input(path: &Path) -> Result<String, String> {
-    let text = files::text(path).map_err(|error| format!("cannot be read ({error})"))?;
-    // Editors on Windows may start a file with a byte order mark.
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
-}
-
-/// Returns the number of the line on which `part`, a slice of `text`, starts.
-pub(crate) fn line_of(text: &str, part: &str) -> usize {
-    text[..part.as_ptr().addr() - text.as_ptr().addr()].matches('\n').count() + 1
+    has_extension(name, "toml")
 }
 
 /// Returns the link settings for the Mahimahi trace at `path`. If the file is one of a pair `NAME.up` and
 /// `NAME.down`, both files are used, one per direction.
 fn of_trace(path: &Path) -> Link {
-    let is_half = path.extension().is_some_and(|extension| extension == "up" || extension == "down");
+    let is_half = has_extension(path, "up") || has_extension(path, "down");
     let [uplink_trace, downlink_trace] = ["up", "down"].map(|direction| {
-        let half = Some(path.with_extension(direction)).filter(|half| is_half && half.is_file());
+        let half = if is_half && !has_extension(path, direction) { sibling(path, direction) } else { None };
         Some(half.as_deref().unwrap_or(path).display().to_string())
     });
     Link { uplink_trace, downlink_trace, ..Link::default() }
+}
+
+/// Returns the file beside `path` that differs from it only in having `extension`, in upper or lower case.
+fn sibling(path: &Path, extension: &str) -> Option<PathBuf> {
+    let entries = fs::read_dir(path.with_file_name(".")).ok()?;
+    let files = entries.filter_map(|entry| Some(path.with_file_name(entry.ok()?.file_name())));
+    files
+        .filter(|file| {
+            file.file_stem() == path.file_stem() && has_extension(file, extension) && file.is_file()
+        })
+        .max()
 }
 
 /// Loads a built-in profile, a TOML file, a trace, or `KEY=VALUE,...` with the keys of a TOML file.
@@ -440,7 +442,13 @@ pub fn load(name: &str) -> Result<Link, Usage> {
     };
     let path = Path::new(name);
     if is_profile(name) {
-        let mut link = parse(name, &read_input(path).map_err(refuse)?)?;
+        let text = input::read(path).map_err(refuse)?;
+        if input::numbered_lines(&text).next().is_none() {
+            let remedy = "add one, such as rate_mbit_per_s = 20, or leave --link out for an unlimited link";
+            return Err(Usage::option("--link", name, "it has no setting", remedy));
+        }
+
+        let mut link = parse(name, &text)?;
         let traces = [&mut link.uplink_trace, &mut link.downlink_trace].into_iter().flatten();
         for trace in traces.filter(|trace| !trace::is_built_in_trace(trace)) {
             *trace = path.with_file_name("").join(&*trace).display().to_string();
@@ -565,6 +573,27 @@ mod tests {
         );
         assert!(load("/nowhere/x.toml").unwrap_err().to_string().contains("cannot be read"));
     }
+
+    #[test]
+    fn a_file_is_recognised_in_upper_case_and_must_not_be_empty() {
+        let folder = tempfile::tempdir().unwrap();
+        let saved = |name: &str, text: &str| {
+            let path = folder.path().join(name).display().to_string();
+            fs::write(&path, text).unwrap();
+            path
+        };
+        assert_eq!(load(&saved("A.TOML", "\u{feff}delay_ms = 5\r\n")), Ok(link("delay_ms = 5")));
+
+        let up = saved("LTE.UP", "1");
+        let down = saved("LTE.Down", "2");
+        let pair = load(&up).unwrap();
+        assert_eq!((pair.uplink_trace, pair.downlink_trace), (Some(up), Some(down)));
+
+        for text in ["", "\n# delay_ms = 5\n"] {
+            assert!(load(&saved("b.toml", text)).unwrap_err().0.contains("it has no setting"));
+        }
+    }
+
     proptest::proptest! {
         #[test]
         fn any_text_round_trips_or_gives_a_one_line_error(

@@ -7,15 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+use common::text::has_extension;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
-use super::{MAX_ROUND_TRIP_MS, line_of, read_input};
+use super::MAX_ROUND_TRIP_MS;
+use super::mesh::{Mesh, RadioLink, largest_part, neighbours};
 use crate::exit::Usage;
+use crate::input::{self, numbered_lines, quoted};
 
-/// Maximum number of nodes in a topology. The number is limited because routes are computed for all pairs of
-/// nodes.
-const MAX_NODES: usize = 1000;
+/// Maximum number of nodes with round-trip times. Results record the times of all pairs.
+const MAX_MATRIX_NODES: usize = 1000;
+/// Maximum number of nodes in a mesh. Those that a run does not use still relay.
+const MAX_MESH_NODES: usize = 10_000;
 
 /// The built-in example topologies, which are synthetic, as (name, contents).
 const BUILT_IN: [(&str, &str); 3] = [
@@ -33,9 +36,9 @@ pub struct Topology {
     pub names: Vec<String>,
     #[serde(flatten)]
     pub shape: Shape,
-    /// A sentence for each kind of thing in the file that could not be used.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<String>,
+    /// A sentence for each kind of thing in the file that may be a mistake.
+    #[serde(default, rename = "left_out", skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// How the nodes of a [`Topology`] are connected.
@@ -46,15 +49,6 @@ pub enum Shape {
     Mesh(Vec<RadioLink>),
     /// Round-trip times in microseconds, by sender and receiver.
     RoundTripsUs(Vec<Vec<u64>>),
-}
-
-/// A link of a mesh.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct RadioLink {
-    /// The two nodes that the link connects, as indexes into [`Topology::names`].
-    pub ends: (usize, usize),
-    /// Probability that a frame and its acknowledgement both arrive.
-    pub quality: f64,
 }
 
 impl Topology {
@@ -80,7 +74,7 @@ impl Topology {
                 let names = BUILT_IN.map(|(name, _)| name).join(", ");
                 Err(format!("no such file or built-in topology ({names})"))
             }
-            None => read_input(path).and_then(|text| parse(&text)),
+            None => input::read(path).and_then(|text| parse(&text)),
         };
         let topology = Self { source: source.into(), ..parsed.map_err(refuse)? };
         topology.check().map_err(refuse)?;
@@ -93,8 +87,9 @@ impl Topology {
     /// Returns the first problem.
     pub fn check(&self) -> Result<(), String> {
         let nodes = self.names.len();
-        if !(2..=MAX_NODES).contains(&nodes) {
-            return Err(format!("it needs 2 to {MAX_NODES} nodes, but has {nodes}"));
+        let most = if self.is_mesh() { MAX_MESH_NODES } else { MAX_MATRIX_NODES };
+        if !(2..=most).contains(&nodes) {
+            return Err(format!("it needs 2 to {most} nodes, but has {nodes}"));
         }
 
         match &self.shape {
@@ -106,10 +101,7 @@ impl Topology {
                 is_complete.then_some(()).ok_or_else(|| "its matrix of round-trip times is invalid".into())
             }
             Shape::Mesh(links) => {
-                let is_valid = |link: &RadioLink| {
-                    link.ends.0.max(link.ends.1) < nodes && link.quality > 0.0 && link.quality <= 1.0
-                };
-                if !links.iter().all(is_valid) {
+                if !links.iter().all(|link| link.is_valid(nodes)) {
                     return Err("it has an invalid link".into());
                 }
                 let part = largest_part(&neighbours(nodes, links));
@@ -138,7 +130,8 @@ impl Topology {
 /// If the input is invalid. The error gives the line number and the problem.
 pub fn parse(text: &str) -> Result<Topology, String> {
     if text.trim_start().starts_with('{') {
-        return parse_mesh(text);
+        let Mesh { names, links, warnings } = Mesh::parse(text)?;
+        return Ok(Topology { source: String::new(), names, shape: Shape::Mesh(links), warnings });
     }
     // Give a clear error for a mesh that is written as a JSON list. Look for `[{`, because `[` alone also
     // starts a section header, such as `[1]`, in a file of round-trip times.
@@ -149,7 +142,8 @@ pub fn parse(text: &str) -> Result<Topology, String> {
     let mut rows = Vec::<(String, Row)>::new();
     let mut names = BTreeSet::new();
     for (number, line) in numbered_lines(text) {
-        match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')), rows.last_mut()) {
+        match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')).map(str::trim), rows.last_mut())
+        {
             (Some(name), _) if !names.insert(name) => {
                 return Err(format!("line {number}: {name} is listed twice"));
             }
@@ -168,11 +162,6 @@ pub fn parse(text: &str) -> Result<Topology, String> {
 /// Mean round-trip times in microseconds, by destination.
 type Row = BTreeMap<String, u64>;
 
-fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let lines = (1..).zip(text.lines().map(str::trim));
-    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
-}
-
 /// Parses `min/avg/max/mdev:NAME`, the summary of `ping` in milliseconds.
 fn add_round_trip(row: &mut Row, number: usize, line: &str) -> Result<(), String> {
     let parsed = line.split_once(':').and_then(|(times, name)| {
@@ -181,7 +170,11 @@ fn add_round_trip(row: &mut Row, number: usize, line: &str) -> Result<(), String
         (0.0..=MAX_ROUND_TRIP_MS).contains(&mean_ms).then(|| (name.trim(), (mean_ms * 1000.0).round() as u64))
     });
     let (name, mean_us) = parsed.ok_or_else(|| {
-        format!("line {number}: expected min/avg/max/mdev:NAME, in milliseconds up to {MAX_ROUND_TRIP_MS}")
+        let expected = format!("min/avg/max/mdev:NAME, in milliseconds up to {MAX_ROUND_TRIP_MS}");
+        format!(
+            "line {number}: expected {expected}, as in 11.8/12.1/13.0/0.2:london, but found {}",
+            quoted(line)
+        )
     })?;
     match row.insert(name.into(), mean_us) {
         Some(_) => Err(format!("line {number}: {name} is listed twice")),
@@ -192,19 +185,25 @@ fn add_round_trip(row: &mut Row, number: usize, line: &str) -> Result<(), String
 fn read_folder(folder: &Path) -> Result<Topology, String> {
     let entries = fs::read_dir(folder).map_err(|error| format!("cannot be read ({error})"))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let files: BTreeSet<_> = paths.filter(|path| path.extension().is_some_and(|it| it == "dat")).collect();
+    // macOS adds a hidden `._NAME.dat` to each file that it copies.
+    let is_hidden =
+        |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    let files: BTreeSet<_> = paths.filter(|path| has_extension(path, "dat") && !is_hidden(path)).collect();
     if files.is_empty() {
         return Err("the folder has no NAME.dat files".into());
     }
 
     let mut rows = Vec::new();
-    for file in files.into_iter().take(MAX_NODES + 1) {
+    for file in files.into_iter().take(MAX_MATRIX_NODES + 1) {
         let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let mut row = Row::new();
-        let read = read_input(&file).and_then(|text| {
+        let read = input::read(&file).and_then(|text| {
             numbered_lines(&text).try_for_each(|(at, line)| add_round_trip(&mut row, at, line))
         });
-        read.map_err(|problem| format!("{name}.dat: {problem}"))?;
+        read.map_err(|problem| format!("{}: {problem}", file.file_name().unwrap_or_default().display()))?;
+        if rows.iter().any(|(other, _)| *other == name) {
+            return Err(format!("{name} has two files"));
+        }
         rows.push((name, row));
     }
     matrix(rows)
@@ -214,8 +213,8 @@ fn read_folder(folder: &Path) -> Result<Topology, String> {
 /// ignored, so that a user can select nodes by deleting the files of the others.
 fn matrix(rows: Vec<(String, Row)>) -> Result<Topology, String> {
     let names: Vec<String> = rows.iter().map(|(name, _)| name.clone()).collect();
-    if names.len() > MAX_NODES {
-        return Err(format!("it has more than {MAX_NODES} nodes"));
+    if names.len() > MAX_MATRIX_NODES {
+        return Err(format!("it has more than {MAX_MATRIX_NODES} nodes"));
     }
     let complete = |(from, row): &(String, Row)| {
         let time = |to: &String| {
@@ -225,156 +224,7 @@ fn matrix(rows: Vec<(String, Row)>) -> Result<Topology, String> {
         names.iter().map(time).collect::<Result<Vec<u64>, String>>()
     };
     let times = rows.iter().map(complete).collect::<Result<_, _>>()?;
-    Ok(Topology { source: String::new(), names, shape: Shape::RoundTripsUs(times), left_out: Vec::new() })
-}
-
-/// A JSON file that describes a mesh, in the format of the emulator meshnet-lab. Nodes and links are kept as
-/// unparsed JSON, so that an error message can give the line of an invalid one.
-#[derive(Deserialize)]
-struct MeshFile<'a> {
-    #[serde(default, borrow)]
-    nodes: Vec<&'a RawValue>,
-    #[serde(borrow)]
-    links: Vec<&'a RawValue>,
-}
-
-#[derive(Deserialize)]
-struct MeshNode {
-    id: Name,
-}
-
-#[derive(Deserialize)]
-struct MeshLink {
-    source: Name,
-    target: Name,
-    source_tq: Option<f64>,
-    target_tq: Option<f64>,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Name {
-    Number(i64),
-    Text(String),
-}
-
-impl Name {
-    fn into_text(self) -> String {
-        match self {
-            Self::Number(number) => number.to_string(),
-            Self::Text(text) => text,
-        }
-    }
-}
-
-fn parse_mesh(text: &str) -> Result<Topology, String> {
-    let file: MeshFile = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let has_list = !file.nodes.is_empty();
-    let mut indexes = BTreeMap::new();
-    let refuse = |raw: &RawValue, problem: &str| format!("line {}: {problem}", line_of(text, raw.get()));
-    for raw in file.nodes {
-        let node: MeshNode = serde_json::from_str(raw.get())
-            .map_err(|_| refuse(raw, "a node needs an id, which is a number or a string"))?;
-        let name = node.id.into_text();
-        let next = indexes.len();
-        if indexes.insert(name.clone(), next).is_some() {
-            return Err(refuse(raw, &format!("node {name} is listed twice")));
-        }
-    }
-
-    let mut links = Vec::new();
-    let mut dangling = Vec::new();
-    for raw in file.links {
-        let refuse = |problem: &str| refuse(raw, problem);
-        let link: MeshLink = serde_json::from_str(raw.get())
-            .map_err(|_| refuse("a link needs a source and a target, and its qualities must be numbers"))?;
-        // Mesh files give no quality for wired links and tunnels, so treat those as lossless.
-        let qualities = [link.source_tq, link.target_tq].map(|quality| quality.unwrap_or(1.0));
-        if !qualities.iter().all(|quality| (0.0..=1.0).contains(quality)) {
-            return Err(refuse("a link quality must be from 0 to 1"));
-        }
-        let names = [link.source, link.target].map(Name::into_text);
-        if let Some(name) = names.iter().find(|name| has_list && !indexes.contains_key(*name)) {
-            dangling.push((raw, name.clone()));
-            continue;
-        }
-        let ends = names.map(|name| {
-            let next = indexes.len();
-            *indexes.entry(name).or_insert(next)
-        });
-        let quality = qualities[0] * qualities[1];
-        links.extend(
-            (quality > 0.0 && ends[0] != ends[1]).then_some(RadioLink { ends: ends.into(), quality }),
-        );
-    }
-
-    let mut left_out = Vec::new();
-    if let Some((raw, name)) = dangling.first() {
-        let first = refuse(raw, &format!("node {name} is not in the list of nodes"));
-        if links.is_empty() {
-            return Err(first);
-        }
-        left_out
-            .push(format!("links skipped because they name unlisted nodes: {} ({first})", dangling.len()));
-    }
-
-    let names: BTreeMap<usize, String> = indexes.into_iter().map(|(name, index)| (index, name)).collect();
-    let mut names: Vec<String> = names.into_values().collect();
-    // Maps of real networks have islands, and skipping links creates more.
-    let part = largest_part(&neighbours(names.len(), &links));
-    if (2..names.len()).contains(&part.len()) {
-        let used = part.len();
-        let all = names.len();
-        left_out.push(format!("using only the largest connected part, with {used} of the {all} nodes"));
-        let renumber = |link: &RadioLink| {
-            let ends = (part.binary_search(&link.ends.0).ok()?, part.binary_search(&link.ends.1).ok()?);
-            Some(RadioLink { ends, ..*link })
-        };
-        links = links.iter().filter_map(renumber).collect();
-        names = part.iter().map(|index| std::mem::take(&mut names[*index])).collect();
-    }
-    Ok(Topology { source: String::new(), names, shape: Shape::Mesh(links), left_out })
-}
-
-/// Returns the nodes of the largest connected component, in ascending order. The first one wins a tie.
-fn largest_part(neighbours: &[Vec<Hop>]) -> Vec<usize> {
-    let mut is_seen = vec![false; neighbours.len()];
-    let mut largest = Vec::new();
-    for first in 0..neighbours.len() {
-        let mut part = Vec::new();
-        let mut open = vec![first];
-        while let Some(node) = open.pop() {
-            if !std::mem::replace(&mut is_seen[node], true) {
-                part.push(node);
-                open.extend(neighbours[node].iter().map(|hop| hop.next));
-            }
-        }
-        if part.len() > largest.len() {
-            largest = part;
-        }
-    }
-    largest.sort_unstable();
-    largest
-}
-
-/// A neighbour, and the quality of the link to it.
-#[derive(Debug, Clone, Copy)]
-pub struct Hop {
-    /// The neighbour, as an index into [`Topology::names`].
-    pub next: usize,
-    /// As [`RadioLink::quality`].
-    pub quality: f64,
-}
-
-/// Returns the neighbours of each of the `nodes` nodes of a mesh.
-#[must_use]
-pub fn neighbours(nodes: usize, links: &[RadioLink]) -> Vec<Vec<Hop>> {
-    let mut neighbours = vec![Vec::new(); nodes];
-    for &RadioLink { ends: (a, b), quality } in links {
-        neighbours[a].push(Hop { next: b, quality });
-        neighbours[b].push(Hop { next: a, quality });
-    }
-    neighbours
+    Ok(Topology { source: String::new(), names, shape: Shape::RoundTripsUs(times), warnings: Vec::new() })
 }
 
 #[cfg(test)]
@@ -387,16 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn links_to_unlisted_nodes_and_the_islands_behind_them_are_left_out() {
-        let mesh = topology(
-            r#"{"nodes": [{"id": 1}, {"id": 2}, {"id": 3}, {"id": 4}], "links": [{"source": 4, "target": 2},
-            {"source": 1, "target": "x"}, {"source": "x", "target": 2}, {"source": 2, "target": 3}]}"#,
-        );
-        let Topology { names, shape, left_out, .. } = mesh.unwrap();
-        assert_eq!(names, ["2", "3", "4"]);
-        assert_eq!(shape, Shape::Mesh([(2, 0), (0, 1)].map(|ends| RadioLink { ends, quality: 1.0 }).into()));
-        assert!(left_out[0].ends_with("2 (line 2: node x is not in the list of nodes)"), "{left_out:?}");
-        assert!(left_out[1].ends_with("3 of the 4 nodes"), "{left_out:?}");
+    fn a_mesh_may_be_as_large_as_a_city() {
+        let links = Vec::from_iter((0..2500).map(|node| format!(r#"{{"source": {node}, "target": "hub"}}"#)));
+        assert_eq!(topology(&format!(r#"{{"links": [{}]}}"#, links.join(","))).unwrap().names.len(), 2501);
     }
 
     #[test]
@@ -408,9 +251,10 @@ mod tests {
     #[test]
     fn a_folder_has_a_file_of_round_trip_times_for_each_node() {
         let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("west.dat"), "1/20.5/30/2:east\r\n0/0.2/1/0:west\n9/9/9/9:other\n")
+        fs::write(folder.path().join("west.DAT"), "1/20.5/30/2:east\r\n0/0.2/1/0:west\n9/9/9/9:other\n")
             .unwrap();
         fs::write(folder.path().join("east.dat"), "1/21/30/2:west\n").unwrap();
+        fs::write(folder.path().join("._east.dat"), "\0").unwrap();
         fs::write(folder.path().join("README"), "not data").unwrap();
         let load = || Topology::load(folder.path().to_str().unwrap());
         let topology = load().unwrap();
@@ -423,15 +267,14 @@ mod tests {
     #[test]
     fn invalid_files_are_refused_with_their_line() {
         for (text, expected) in [
-            ("{\"links\": [\n{\"source\": 1, \"target\": 2},\n{\"source\": 1}]}", "line 3: a link needs"),
-            ("{\"links\": [\n{\"source\": 1, \"target\": 2, \"source_tq\": 255}]}", "line 2: a link quality"),
             (
-                "{\"nodes\": [{\"id\": 1}],\n\"links\": [{\"source\": 1, \"target\": 2}]}",
-                "line 2: node 2 is not",
+                "{\"links\": [\n{\"source\": 1, \"target\": 2},\n{\"source\": 1}]}",
+                "line 3: target is missing",
             ),
+            ("{\"links\": [\n[1, 2]]}", "line 2: \"[1, 2]\" is not an object"),
+            ("{\"directed\": true, \"edges\": []}", "both directions"),
             ("{\"links\": [\n\n}", "line 3"),
-            ("{\"nodes\": [{\"id\": 1},\n{\"id\": 1}], \"links\": []}", "line 2: node 1 is listed twice"),
-            ("{\"nodes\": [\n{\"id\": null}], \"links\": []}", "line 2: a node needs an id"),
+            ("{\"nodes\": [\n{\"id\": null}], \"links\": []}", "line 2: id is missing"),
             ("[a]\n[b]\n[a]\n", "line 3: a is listed twice"),
             ("{\"nodes\": [{\"id\": 1}, {\"id\": 5}], \"links\": []}", "node 5 has no path to node 1"),
             ("[a]\n1/1/1/1:b\n[b]\n", "b has no round-trip time to a"),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use transport::route::Trace;
 
-use super::read_input;
 use crate::exit::Usage;
+use crate::input::{self, numbered_lines, parse_ms};
 
 /// The largest timestamp accepted in a Mahimahi trace: one week.
 const MAX_TRACE_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -24,10 +24,13 @@ const BUILT_IN: [(&str, &str); 2] = [
 /// If the input is invalid. The error gives the line number and the problem.
 pub fn parse_trace(text: &str) -> Result<Trace, String> {
     let mut times_ms: Vec<u64> = Vec::new();
-    for (number, line) in (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty()) {
-        let time_ms = line.parse().ok().filter(|time_ms| *time_ms <= MAX_TRACE_MS);
-        let time_ms = time_ms
-            .ok_or_else(|| format!("line {number}: expected whole milliseconds, up to {MAX_TRACE_MS}"))?;
+    for (number, line) in numbered_lines(text) {
+        let time_ms = parse_ms(line).map_err(|problem| format!("line {number}: {problem}"))?;
+        if time_ms > MAX_TRACE_MS {
+            return Err(format!(
+                "line {number}: {time_ms} ms is more than a week; count from the trace's start"
+            ));
+        }
         if times_ms.last() > Some(&time_ms) {
             return Err(format!("line {number}: times must not decrease"));
         }
@@ -43,9 +46,10 @@ pub(super) fn is_built_in_trace(name: &str) -> bool {
 pub(super) fn load_trace(name: &str) -> Result<Arc<Trace>, Usage> {
     let trace = match BUILT_IN.iter().find(|(built_in, _)| *built_in == name) {
         Some((_, text)) => parse_trace(text),
-        None => read_input(Path::new(name)).and_then(|text| parse_trace(&text)),
+        None => input::read(Path::new(name)).and_then(|text| parse_trace(&text)),
     };
-    let remedy = "use a Mahimahi trace; see `harness docs networks`";
+    let remedy =
+        "use a Mahimahi trace, or settings in a file whose name ends in .toml; see `harness docs networks`";
     trace.map(Arc::new).map_err(|problem| Usage::option("--link", name, problem, remedy))
 }
 
@@ -55,9 +59,9 @@ mod tests {
 
     #[test]
     fn an_invalid_trace_is_refused_with_its_line() {
-        assert_eq!(parse_trace("3\r\n3\n\n9\n"), Ok(Trace::new(vec![3, 3, 9]).unwrap()));
+        assert_eq!(parse_trace("# lte\n3\r\n3.0\n\n9\n"), Ok(Trace::new(vec![3, 3, 9]).unwrap()));
         for (text, expected) in
-            [("1\n2.5\n", "line 2: expected"), ("5\n\n4", "line 3: times"), ("0\n", "no time")]
+            [("1\n2.5\n", "line 2: the time \"2.5\""), ("5\n\n4", "line 3: times"), ("0\n", "no time")]
         {
             assert!(parse_trace(text).unwrap_err().contains(expected), "{text}");
         }

@@ -26,10 +26,10 @@ impl Trial {
     /// If the file is unreadable or does not describe a valid trial, or if `approve` fails.
     pub fn read(file: &Path, approve: impl FnOnce(&Self) -> Result<(), Usage>) -> Result<Self, Usage> {
         let refuse = |problem: String| Usage::option("--plan", file.display(), problem, REMEDY);
-        let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
-        let mut trial: Self = serde_json::from_slice(&text)
+        let text = common::text::read(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
+        let mut trial: Self = serde_json::from_str(&text)
             .map_err(|error| refuse(format!("it does not describe a run ({error})")))?;
-        let stated: Stated = serde_json::from_slice(&text).map_err(|error| refuse(error.to_string()))?;
+        let stated: Stated = serde_json::from_str(&text).map_err(|error| refuse(error.to_string()))?;
         if stated.seed.is_some_and(|seed| seed != trial.plan.seed()) {
             return Err(refuse("it contains different seeds (restore them, and use --seed)".into()));
         }

@@ -24,12 +24,13 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Exit> {
     let cluster = &args.run.parsed.cluster;
     let here = std::env::current_dir().unwrap_or_default();
     let schedule = Schedule::new(design::definition(args, &here)?, &here)?;
-    check_machine(&schedule, &cluster.out)?;
+    let datasets = check_machine(&schedule, &cluster.out)?;
 
     for warning in build_warnings() {
         print_warning(warning);
     }
-    let mut recorder = Recorder::create(&schedule, Manifest::starting(&schedule), &cluster.out)?;
+    let manifest = Manifest { datasets, ..Manifest::starting(&schedule) };
+    let mut recorder = Recorder::create(&schedule, manifest, &cluster.out)?;
     recorder.run(cluster.quiet)?;
 
     let Manifest { outcome, message, .. } = &recorder.manifest;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use common::flower::MAX_TRAINERS;
+use common::flower::is_config_file;
 use replication::config::StorageMedium;
 use serde::{Deserialize, Serialize};
 use workloads::federated::model::ENCODED_BYTES;
@@ -65,12 +66,6 @@ impl FlowerApp {
     pub fn is_built_in(&self) -> bool {
         self.dir.as_os_str().is_empty()
     }
-}
-
-/// Returns whether a value of `--run-config` names a file.
-#[must_use]
-pub fn is_config_file(option: &str) -> bool {
-    option.ends_with(".toml") && !option.contains('=')
 }
 
 /// Checks that a value of `--run-config` may be recorded in results.

@@ -104,7 +104,9 @@ impl WorkloadPlan {
                 if is_local && !app.is_built_in() {
                     app.dir = folder.join(&app.dir);
                 }
-                for file in app.run_config.iter_mut().filter(|it| is_local && flower::is_config_file(it)) {
+                for file in
+                    app.run_config.iter_mut().filter(|it| is_local && common::flower::is_config_file(it))
+                {
                     *file = folder.join(&*file).display().to_string();
                 }
                 // Each host looks up a bare name such as `python3` on its own PATH.
