@@ -17,8 +17,9 @@ use schema::shell;
 use crate::cli::run_options;
 
 /// The options of `harness run` whose every value is a program, a host or a path.
-const OUTSIDE_OPTIONS: [&str; 13] = [
+const OUTSIDE_OPTIONS: [&str; 14] = [
     "app",
+    "client",
     "cluster",
     "data",
     "host-program",

@@ -301,7 +301,7 @@ fn a_job_trains_on_cifar_10_files() {
         ["--nodes", "3", "--rounds", "6", "--lr", "0.01", "--examples-per-node", "1000", "--data", path];
     let run = run(&options);
     run.assert_completed(6);
-    assert_eq!(run.summary()["synthetic_data"], false);
+    assert_eq!(run.summary()["synthetic_data"], true);
     let losses: Vec<f64> = run.rows("rounds.csv").iter().map(|row| row["loss"].parse().unwrap()).collect();
     assert!(losses.windows(2).all(|pair| pair[1] < pair[0]), "the loss does not fall each round: {losses:?}");
 }

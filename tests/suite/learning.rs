@@ -51,6 +51,41 @@ fn a_failover_changes_the_model_in_the_papers_profile() {
     assert_ne!(learned(options), learned(&format!("{options} --fault restart@aggregator,round:2,after:20s")));
 }
 
+#[test]
+fn a_model_has_one_accuracy_whoever_is_down_sampled_or_added() {
+    let mut scores = BTreeMap::new();
+    for options in [
+        "",
+        "--fault kill@aggregator,round:2",
+        "--fault kill@worker,ack:1",
+        "--member join@round:2",
+        "--dedicated-aggregator",
+        "--fraction-train 0.5",
+    ] {
+        let job = "--nodes 4 --rounds 2 --examples-per-node 32 --test-examples-per-node 8 --fit-time 5s";
+        for row in rounds(&simulated(format!("{job} {options}").trim_end())) {
+            assert_eq!(row.evaluate_examples, 4 * 8, "{options}");
+            let score = (row.loss.unwrap(), row.accuracy.unwrap());
+            assert_eq!(*scores.entry(row.digest).or_insert(score), score, "{options}");
+        }
+    }
+}
+
+#[test]
+fn every_accuracy_on_synthetic_data_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = "--nodes 2 --rounds 2 --examples-per-node 32 --test-examples-per-node 8 --target-accuracy 0";
+    let printed = harness(dir.path(), &Vec::from_iter(format!("simulate {job} --out runs").split(' ')));
+    let lines = printed.err.lines().chain(printed.out.lines()).filter(|line| line.contains("accuracy"));
+    assert_eq!(Vec::from_iter(lines.map(|line| line.contains("% on synthetic data"))), [true; 4]);
+
+    assert_eq!(harness(dir.path(), &["report", "runs", "--out", "report"]).code, 0);
+    let read = |name: &str| std::fs::read_to_string(dir.path().join("report").join(name)).unwrap();
+    assert!(read("summary.csv").contains(",accuracy (synthetic),"));
+    assert!(read("report.md").contains("Accuracy (synthetic) against time"));
+    assert!(read("index.html").contains("% (synthetic)"));
+}
+
 /// Nodes 1 to 3 complete the job first, but their aggregator dies with the model. Nodes 4 and 5 need minutes more.
 #[test]
 fn a_job_goes_on_with_the_slower_side_of_a_partition_if_the_faster_one_is_lost() {
@@ -75,7 +110,14 @@ fn real_processes_train_the_model_of_the_simulation() {
         dir.path(),
         &format!("{JOB} --min-fit-clients 4 --fault restart@aggregator,round:2 --network {}", network()),
     );
-    assert_eq!(real["model_digest"], learned("--backend gossip")[2].0);
+    let simulated = learned("--backend gossip");
+    assert_eq!(real["model_digest"], simulated[2].0);
+
+    let table = dir.path().join(real["results"].as_str().unwrap()).join("rounds.csv");
+    let mut rows = crate::rows(&table);
+    rows.retain(|row| row["counts"] == "true");
+    let scored = rows.iter().map(|row| (row["digest"].clone(), row["accuracy"].parse().ok()));
+    assert_eq!(Vec::from_iter(scored), simulated);
 }
 
 #[test]

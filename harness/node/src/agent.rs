@@ -10,8 +10,7 @@
 //! the controller disconnects or times out (a cut link produces no error), or when the host shuts down
 //! (SIGTERM).
 //!
-//! The agent leaves no files behind. Only a run with `--durability disk` writes a store, and its folder is
-//! removed at the end.
+//! The agent leaves no files behind. The node's store and its [`spool`] are removed at the end.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,6 +25,7 @@ use futures_util::future::LocalBoxFuture;
 use rustix::process::{Pid, kill_process_group};
 use schema::plan::CaptureMode;
 use schema::plan::DiskStore;
+use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, Stdin};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::signal::unix::{SignalKind, signal};
@@ -39,6 +39,7 @@ use crate::clock;
 use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
 use crate::control::{Captured, FromNode, Lifecycle, Message as _, NodeEvent, Signal, Start, ToNode};
 use crate::process::dependent_command;
+use crate::spool::{self, Spool};
 
 /// The agent assumes that the controller is gone after this long without a message. A running controller
 /// sends a clock probe every 2 s.
@@ -81,6 +82,7 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
         lines,
         capture: None,
         store: None,
+        spool: None,
         watch: Watch::start(),
         killed: None,
         heard: Instant::now(),
@@ -94,20 +96,32 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     let _ = tokio::time::timeout(FLUSH_TIMEOUT, relay).await;
     supervisor.send_final_reports().await;
 
+    let spool = supervisor.spool.take();
+    let models = spool.as_ref().map(|folder| Spool(folder.path().into()).names()).unwrap_or_default();
+    if !models.is_empty() && supervisor.killed.is_none() {
+        supervisor.send_surely(&FromNode::Exited { code: code_of(status) }).await;
+    }
+
+    // A killed node may be restarted, under a new agent, and then needs its store. The agent that created the
+    // store folder therefore waits for the end of the run before it removes the folder. Later agents leave the
+    // folder in place.
     let mut store = supervisor.store.take();
-    if supervisor.killed.is_some() && store.is_some() {
-        // A killed node may be restarted, under a new agent, and then needs its store. The agent that created
-        // the store folder therefore waits for the end of the run before it removes the folder. Later agents
-        // exit at once and leave the folder in place.
-        match store.take_if(|store| !store.made_here) {
-            Some(store) => store.leave(),
-            None => while supervisor.order(&mut reader).await.is_some() {},
-        }
+    let is_killed = supervisor.killed.is_some();
+    if let Some(store) = store.take_if(|store| is_killed && !store.made_here) {
+        store.leave();
+    }
+    if is_killed && store.is_some() || !models.is_empty() && supervisor.orders.is_some() {
+        while supervisor.order(&mut reader).await.is_some() {}
+    }
+    if let Some(folder) = spool {
+        supervisor.send_files(folder.path(), &models).await;
     }
 
     let Supervisor { lines, .. } = supervisor;
     drop(lines);
-    let _ = tokio::time::timeout(FLUSH_TIMEOUT, all_written).await;
+    // Each write has a timeout of its own.
+    let flush_timeout = if models.is_empty() { FLUSH_TIMEOUT } else { Duration::MAX };
+    let _ = tokio::time::timeout(flush_timeout, all_written).await;
     writer.abort();
     drop(store);
     Ok(code_of(status))
@@ -152,6 +166,7 @@ struct Supervisor {
     lines: mpsc::Sender<Vec<u8>>,
     capture: Option<Capture>,
     store: Option<StoreFolder>,
+    spool: Option<TempDir>,
     watch: Watch,
     /// The message that tells the controller that the node was killed as requested. It is held back and sent
     /// last, after all of the node's output.
@@ -279,13 +294,19 @@ impl Supervisor {
         }
     }
 
-    /// Creates the store folder and starts the packet capture. Called before the start command is forwarded
+    /// Creates the folders and starts the packet capture. Called before the start command is forwarded
     /// to the node.
     fn prepare(&mut self, start: &mut Start) -> anyhow::Result<()> {
         if let Some(disk) = &mut start.plan.disk {
             // Add the node id to the folder name, in case several hosts share a file system.
             disk.dir.as_mut_os_string().push(format!("-{}", start.node));
             self.store = Some(StoreFolder::make(disk)?);
+        }
+
+        if let Some(path) = &mut start.spool {
+            let folder =
+                TempDir::with_prefix("harness-models-").context("cannot create a folder for models")?;
+            *path = self.spool.insert(folder).path().into();
         }
 
         let plan = &start.plan;
@@ -320,9 +341,22 @@ impl Supervisor {
             self.send_board(board);
         }
         if let Some(killed) = &self.killed {
-            // The controller learns of the node's exit from this line, so wait for room in the queue. `send`
-            // would drop the line if the queue were full.
-            let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.lines.send(line_of(killed))).await;
+            self.send_surely(killed).await;
+        }
+    }
+
+    /// Sends a message from which the controller learns of the node's exit. Waits for room in the queue.
+    async fn send_surely(&self, message: &FromNode) {
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.lines.send(line_of(message))).await;
+    }
+
+    /// Sends the files `names` in `folder`. The controller notices what is missing.
+    async fn send_files(&self, folder: &Path, names: &[String]) {
+        for name in names {
+            let bytes = fs::read(folder.join(name)).unwrap_or_default();
+            for piece in spool::pieces(name, &bytes) {
+                let _ = self.lines.send(line_of(&FromNode::Piece(piece))).await;
+            }
         }
     }
 

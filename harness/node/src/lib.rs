@@ -9,6 +9,7 @@
 //!   kv                the clients of a key-value store or a leaderboard
 //!   link              the route between each pair of nodes
 //!   histogram         HDR histograms of latencies
+//!   spool             the models that wait for their evaluation
 //!   simulation        all nodes in this process, in virtual time
 //! ```
 //!
@@ -31,4 +32,5 @@ pub mod offload;
 pub mod process;
 pub mod resources;
 pub mod simulation;
+pub mod spool;
 pub mod workload;

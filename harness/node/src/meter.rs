@@ -1,6 +1,7 @@
 //! Measures the memory and CPU usage of processes.
 
 use std::fs;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 use support::work::{self, WorkTime};
@@ -9,6 +10,9 @@ use crate::clock;
 
 /// The unit of processor time in `/proc`: a hundredth of a second, whatever the kernel's own tick is.
 const TICK_NS: u64 = 10_000_000;
+
+/// The disk writes of this process that serve a measurement.
+static UNCOUNTED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Memory and processor time of one process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,11 +41,21 @@ pub fn usage(before: WorkTime) -> Usage {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let cpu_ns = clock::process_cpu_ns() + spent_ns(&stat).map_or(0, |[_, reaped_ns]| reaped_ns);
     let mut usage = Usage { cpu_ns, work: since(before, work::spent()), ..counters("self") };
+    usage.written_bytes = usage.written_bytes.saturating_sub(UNCOUNTED_BYTES.load(Ordering::Relaxed));
     for descendant in descendants(std::process::id()).into_iter().filter_map(usage_of) {
         usage.cpu_ns += descendant.cpu_ns;
         usage.written_bytes += descendant.written_bytes;
     }
     usage
+}
+
+/// Runs `write`, and leaves what it writes to disk out of [`usage`].
+pub(crate) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
+    let before = counters("thread-self").written_bytes;
+    let outcome = write();
+    UNCOUNTED_BYTES
+        .fetch_add(counters("thread-self").written_bytes.saturating_sub(before), Ordering::Relaxed);
+    outcome
 }
 
 /// Returns the memory and CPU usage of another process, or `None` if it has exited. The time for hashing,
@@ -64,7 +78,7 @@ pub(crate) fn descendants(ancestor: u32) -> Vec<u32> {
     children.flat_map(|child| [child].into_iter().chain(descendants(child))).collect()
 }
 
-/// Reads the memory and the writes of `process`, which is a pid or `self`.
+/// Reads the memory and the writes of `process`, which is a pid, `self` or `thread-self`.
 fn counters(process: &str) -> Usage {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let rss_bytes = field_bytes(&status, "VmRSS:");

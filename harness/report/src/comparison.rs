@@ -250,6 +250,13 @@ impl Cell<'_> {
 
     /// Formats the [`value`](Self::value) with its unit, or a dash if it was not measured.
     pub(crate) fn show(&self, metric: Metric) -> String {
-        self.value(metric).map_or_else(|| "-".into(), |value| describe(metric).unit.show(value))
+        self.value(metric)
+            .map_or_else(|| "-".into(), |value| describe(metric).unit.show(value) + self.data_mark(metric))
+    }
+
+    /// Returns what must follow a value of `metric`, if that is an accuracy on synthetic data.
+    pub(crate) fn data_mark(&self, metric: Metric) -> &'static str {
+        let is_synthetic = self.rows().any(|row| row.synthetic_data == Some(true));
+        if metric == Metric::Accuracy && is_synthetic { " (synthetic)" } else { "" }
     }
 }

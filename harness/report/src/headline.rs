@@ -49,10 +49,11 @@ fn answer(question: &Question, sweeps: &[Sweep]) -> (String, String) {
 fn number(Number { at, metric, store, against }: &Number, sweeps: &[Sweep]) -> Option<String> {
     let point = point(at, sweeps)?;
     let cell = point.cell(store)?;
-    Some(match against {
+    let value = match against {
         Some(other) => show_change(*metric, cell.change_from(point.cell(other)?, *metric)?),
         None => describe(*metric).unit.show_estimate(cell.estimate(*metric)?),
-    })
+    };
+    Some(value + cell.data_mark(*metric))
 }
 
 /// The last two columns cover the whole experiment, so that no choice of columns can hide a failure.

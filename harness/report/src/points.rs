@@ -36,8 +36,8 @@ impl Datum {
         let description = describe(metric);
         let estimate = cell.estimate(metric)?;
         let (low, high) = estimate.bounds().unzip();
-        let labels =
-            Self::new(cell.store, point_of(cell, setting), description.name, description.unit.name());
+        let quantity = description.name.to_owned() + cell.data_mark(metric);
+        let labels = Self::new(cell.store, point_of(cell, setting), &quantity, description.unit.name());
         Some(Self { value: estimate.value, low, high, samples: estimate.samples, ..labels })
     }
 }

@@ -74,8 +74,9 @@ fn lower_accuracy(ranking: &Ranking) -> Option<String> {
         let is_clear = loss.samples >= MIN_SEEDS && loss.low > ACCURACY_MARGIN;
         is_clear.then(|| {
             format!(
-                "But the model is {:.1} percentage points less accurate with {} than with {}.",
+                "But the model is {:.1} percentage points less accurate{} with {} than with {}.",
                 100.0 * loss.value,
+                best.data_mark(Metric::Accuracy),
                 best.store,
                 other.store
             )

@@ -128,6 +128,15 @@ pub struct Start {
     /// The file to which the node writes the trained model if it is the aggregator at the end of the run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<PathBuf>,
+    /// The folder in which the node leaves models for their evaluation, if the job trains.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spool: Option<PathBuf>,
+    /// Whether the controller needs this node's part of the test set, which only the node's host has.
+    #[serde(default)]
+    pub sends_test_examples: bool,
+    /// The text of the file of `--client`, so that all nodes run the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_source: Option<String>,
 }
 
 /// How a node enters the cluster.

@@ -36,6 +36,7 @@ pub fn plan(nodes: u64) -> Plan {
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::Builtin,
+        client: None,
         parameter_bytes: workloads::federated::model::ENCODED_BYTES as u64,
         fit_time: Default::default(),
     };

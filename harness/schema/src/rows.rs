@@ -139,13 +139,13 @@ pub struct Round {
     pub fit_examples: Option<u64>,
     /// Mean training loss over these samples, as reported by the workers; also empty with `--engine none`.
     pub train_loss: Option<f64>,
-    /// Number of workers that evaluated.
+    /// Number of workers that received the average in the evaluation phase.
     pub evaluate_workers: u32,
-    /// Total number of test samples of these workers.
+    /// Size of the job's test set. Like the next two columns, it is filled in when the run has ended.
     pub evaluate_examples: u64,
-    /// Mean test loss over these samples; empty if no worker evaluated.
+    /// Mean test loss over these samples; empty if nothing is trained.
     pub loss: Option<f64>,
-    /// Fraction of these samples classified correctly, 0 to 1; empty if no worker evaluated.
+    /// Fraction of these samples classified correctly, 0 to 1.
     pub accuracy: Option<f64>,
     /// Digest of the round's parameters, 64 hexadecimal digits: their BLAKE3 hash or, above 256 KiB, the hash
     /// of their chunk list.

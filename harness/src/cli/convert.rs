@@ -8,6 +8,7 @@ use schema::exit::Usage;
 use schema::fault::replay::{self, Replay};
 use schema::inventory::Inventory;
 use schema::link::{self, Link, Topology};
+use schema::plan::options::federated::ClientContext;
 use schema::plan::{self, Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::resources::Override;
 use schema::units::show_ns;
@@ -61,8 +62,19 @@ impl RunArgs {
     /// Returns the first invalid option, with a remedy.
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
         let placement = self.cluster.placement;
-        let mut workload =
-            self.workload.to_plan(self.cluster.store.backend.description(), self.nodes(), placement)?;
+        plan::validate_nodes(self.nodes(), placement)?;
+        let partitions = self.nodes() + self.newcomers();
+        let client = ClientContext {
+            folder: &self.folder,
+            partitions,
+            seed: self.cluster.seed.unwrap_or(random_seed),
+        };
+        let mut workload = self.workload.to_plan(
+            self.cluster.store.backend.description(),
+            self.nodes(),
+            placement,
+            client,
+        )?;
         workload.resolve_paths(&self.folder, placement);
 
         if let Some(file) = self.workload.cluster_file()

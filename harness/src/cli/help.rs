@@ -137,8 +137,8 @@ static COMPARE: Help = Help {
 
 /// The help of the options of `run` whose default or meaning is different in `compare`.
 const COMPARE_HELP: [(&str, &str); 12] = [
-    ("python", "The Python interpreter for --app"),
-    ("metric", "The metric of the app's evaluations that counts as its accuracy"),
+    ("python", "The Python interpreter for --client or --app"),
+    ("metric", "The metric of a client's or an app's evaluations that counts as its accuracy"),
     ("app", "Run this Flower app, which must train at least --rounds rounds. Implies --workload flower"),
     ("nodes", "Number of nodes [default: 5; 3 with Flower, 10 in a simulation]"),
     ("rounds", "Number of rounds [default: 5; 3 with Flower, 10 with --availability]"),

@@ -14,7 +14,6 @@ use node::simulation;
 use schema::exit::{Exit, print_error, print_warnings};
 use schema::plan::{PlacementKind, Trial};
 use schema::shell;
-use workloads::federated::EngineKind;
 
 use super::print;
 use crate::cli::{ClusterArgs, RunArgs};
@@ -118,7 +117,7 @@ fn announce(trial: &Trial, dataset: Option<Dataset>, progress: &Progress) {
     if dataset == Some(Dataset::Unofficial) {
         progress.note(&format!("--data: {}", Dataset::Unofficial.describe()));
     }
-    if trial.plan.job().is_some_and(|job| job.data.is_none() && job.engine != EngineKind::None) {
+    if trial.plan.job().is_some_and(|job| job.data.is_none() && job.trains_built_in_model()) {
         progress.note(&format!(
             "examples are synthetic; for CIFAR-10: `{} data fetch DIR`, then --data DIR",
             shell::program()

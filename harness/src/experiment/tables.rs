@@ -32,6 +32,8 @@ const GATHERED: [&str; 7] = [
 pub(super) const SCRATCH_PREFIX: &str = ".tmp";
 /// The first column of every table.
 const KEY: &str = "trial";
+/// The column of trials.csv that a table of version 0.1.0 lacks.
+const ADDED_COLUMN: &str = "synthetic_data";
 /// Subfolder that holds the results folder of each trial.
 pub(super) const RAW: &str = "trials";
 
@@ -41,6 +43,8 @@ pub struct Tables {
     dir: PathBuf,
     outcomes: BTreeMap<u64, TrialOutcome>,
     trials: Journal,
+    /// The columns of trials.csv.
+    columns: Vec<&'static str>,
 }
 
 impl Tables {
@@ -60,14 +64,18 @@ impl Tables {
     /// fails on I/O errors.
     pub fn open(dir: &Path) -> anyhow::Result<Self> {
         // Check first, because what looks like the rest of an unfinished trial is removed below.
-        check_header(dir, TRIALS, &line(TrialRow::header())?)?;
+        let mut columns = Vec::from_iter(TrialRow::header());
+        if check_header(dir, TRIALS, &line(&columns)?).is_err() {
+            columns.retain(|column| *column != ADDED_COLUMN);
+            check_header(dir, TRIALS, &line(&columns)?)?;
+        }
         for name in GATHERED.iter().filter(|name| files::has_table(&dir.join(name))) {
             check_header(dir, name, format!("{KEY},").as_bytes())?;
         }
 
         let trials = Journal::open(dir, TRIALS)?;
         let outcomes = rows_of(dir)?.iter().map(|row| (row.trial, row.outcome)).collect();
-        let tables = Self { dir: dir.to_owned(), outcomes, trials };
+        let tables = Self { dir: dir.to_owned(), outcomes, trials, columns };
         for name in GATHERED {
             files::decompress_table(dir, name)?;
             keep_rows(dir, name, &tables.outcomes)?;
@@ -111,7 +119,16 @@ impl Tables {
 
         let mut writer = csv::WriterBuilder::new().has_headers(false).from_writer(Vec::new());
         writer.serialize(row)?;
-        self.trials.append(&writer.into_inner()?)?;
+        let encoded = writer.into_inner()?;
+        let mut fields = csv::StringRecord::new();
+        csv::ReaderBuilder::new()
+            .has_headers(false)
+            .from_reader(encoded.as_slice())
+            .read_record(&mut fields)?;
+
+        let named = TrialRow::header().into_iter().zip(&fields);
+        let kept = named.filter(|(column, _)| self.columns.contains(column));
+        self.trials.append(&line(kept.map(|(_, field)| field))?)?;
         self.outcomes.insert(trial, row.outcome);
         Ok(())
     }
@@ -311,6 +328,20 @@ mod tests {
             assert!(error.contains(&format!("its {name} was saved by a spreadsheet")), "{error}");
             assert_eq!(read(dir.path(), name), saved);
         }
+    }
+
+    #[test]
+    fn a_table_of_the_first_release_is_continued_with_its_own_columns() {
+        let dir = tempfile::tempdir().unwrap();
+        let columns = TrialRow::header().into_iter().filter(|column| *column != ADDED_COLUMN);
+        write_whole(dir.path(), TRIALS, &line(columns).unwrap()).unwrap();
+
+        let row = TrialRow { trial: 9, target_accuracy: Some(0.5), ..TrialRow::default() };
+        Tables::open(dir.path())
+            .unwrap()
+            .commit(&TrialRow { synthetic_data: Some(true), ..row.clone() })
+            .unwrap();
+        assert_eq!(rows_of(dir.path()).unwrap(), [row]);
     }
 
     #[test]

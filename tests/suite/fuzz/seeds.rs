@@ -279,6 +279,7 @@ async fn job() -> Step {
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::None,
+        client: None,
         parameter_bytes: 64,
         fit_time: Default::default(),
     };
@@ -298,6 +299,7 @@ async fn job() -> Step {
             score: 500,
             initial: SizedLearner::initial(&config).unwrap(),
             events: Arc::new(|_| {}),
+            models: Arc::new(|_| {}),
         }));
     }
     let _ = tokio::time::timeout(Duration::from_secs(600), jobs.join_next()).await;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use transport::Class;
 
 use super::checkpoint::{self, Resumption, Writer};
-use super::dispatch::{Evaluated, Fitted};
+use super::dispatch::Fitted;
 use super::event::Event;
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, START_GRACE, Stopped};
 use super::policy::SuccessorSelector;
@@ -215,7 +215,7 @@ impl Leadership<'_> {
         let is_last = round == self.config().rounds;
         let waits = is_last || !self.config().overlaps_put();
 
-        // The next round will wait for missing workers anyway, so their test examples need not be left out.
+        // The next round will wait for missing workers anyway, and this phase brings them the model.
         if fitted.is_none() && !is_last {
             self.workers(self.config().min_fit_clients).await?;
         }
@@ -388,11 +388,9 @@ impl Leadership<'_> {
         duration: Duration,
         unsafe_for: Option<Duration>,
         fitted: Option<&Fitted>,
-        evaluated: Evaluated,
+        evaluate_workers: u32,
     ) {
-        let Evaluated { workers: evaluate_workers, total: evaluation } = evaluated;
-        let examples = evaluation.examples;
-        let mean = |sum: f64| (examples > 0).then(|| sum / examples as f64);
+        (self.aggregator.models)(&self.global);
         self.emit(Event::RoundFinished {
             epoch: self.epoch,
             round,
@@ -403,9 +401,6 @@ impl Leadership<'_> {
             fit_examples: fitted.map_or(0, |fitted| fitted.examples),
             train_loss: fitted.and_then(|fitted| fitted.loss),
             evaluate_workers,
-            evaluate_examples: examples,
-            loss: mean(evaluation.loss_sum),
-            accuracy: mean(evaluation.correct as f64),
             digest: self.global.digest(),
         });
     }

@@ -10,6 +10,7 @@
 //! parameter (0.05). The caller must check that each upload comes from the right worker and round.
 
 use bytes::Bytes;
+use replication::Digest;
 
 use super::model::{self, ModelError};
 
@@ -134,19 +135,20 @@ impl Average {
 
 /// An average of encoded parameters that is in progress.
 pub trait Accumulator: Send {
-    /// Adds one worker's parameters, trained on `examples` examples.
+    /// Adds one worker's parameters, trained on `examples` examples. `digest` is that of the whole update, even if
+    /// only a slice is averaged.
     ///
     /// # Errors
     /// Why the parameters are unusable. The average is unchanged then.
-    fn add_encoded(&mut self, update: &[u8], examples: u64) -> Result<(), String>;
+    fn add_encoded(&mut self, update: Bytes, digest: Digest, examples: u64) -> Result<(), String>;
 
     /// Returns the encoded mean, or `None` if nothing was added.
     fn finish_encoded(self: Box<Self>) -> Option<Bytes>;
 }
 
 impl Accumulator for Average {
-    fn add_encoded(&mut self, update: &[u8], examples: u64) -> Result<(), String> {
-        let update = model::decode_sized(update, self.sums.len()).map_err(|error| error.to_string())?;
+    fn add_encoded(&mut self, update: Bytes, _: Digest, examples: u64) -> Result<(), String> {
+        let update = model::decode_sized(&update, self.sums.len()).map_err(|error| error.to_string())?;
         self.add(&update, examples).map_err(|error| error.to_string())
     }
 

@@ -118,8 +118,21 @@ pub enum EngineKind {
     Builtin,
     /// An engine based on libtorch. Requires the feature `torch`.
     Torch,
+    /// A user's [`Client`], with its own model and data.
+    Python,
     /// No training: updates have the right size and are averaged, but nothing is learned.
     None,
+}
+
+/// A user's Python client, which [`EngineKind::Python`] runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Client {
+    /// The Python file that defines `make_client`.
+    pub file: PathBuf,
+    /// The interpreter, unless it is the default one.
+    pub python: Option<PathBuf>,
+    /// The metric that counts as the accuracy. By default, the first whose name contains `acc`.
+    pub metric: Option<String>,
 }
 
 /// Hyperparameters of local training on a worker.
@@ -142,6 +155,7 @@ pub struct Config {
     pub training: Training,
     /// Training examples of each worker.
     pub examples_per_node: u32,
+    /// What each of the nodes with which the job starts adds to its test set.
     pub test_examples_per_node: u32,
     pub partition: Partition,
     /// Folder or archive of CIFAR-10. `None` selects the built-in synthetic dataset.
@@ -175,6 +189,9 @@ pub struct Config {
     pub stateless: bool,
     pub policy: Policy,
     pub engine: EngineKind,
+    /// Set if, and only if, the engine is [`EngineKind::Python`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<Client>,
     /// Size of the encoded parameters in bytes, a multiple of 4. Must equal the model's size unless the
     /// engine is [`EngineKind::None`].
     pub parameter_bytes: u64,
@@ -207,6 +224,7 @@ impl Default for Config {
             stateless: false,
             policy: Policy::First,
             engine: EngineKind::Builtin,
+            client: None,
             parameter_bytes: model::ENCODED_BYTES as u64,
             fit_time: FitTime::default(),
             target_accuracy: None,
@@ -247,7 +265,13 @@ impl Config {
         available
     }
 
-    /// Returns the number of `f32` parameters.
+    /// Returns whether the job trains the built-in model.
+    #[must_use]
+    pub fn trains_built_in_model(&self) -> bool {
+        matches!(self.engine, EngineKind::Builtin | EngineKind::Torch)
+    }
+
+    /// Returns the number of `f32` parameters, which for a client's model are words of four bytes.
     #[must_use]
     pub fn parameters(&self) -> usize {
         self.parameter_bytes as usize / size_of::<f32>()

@@ -96,15 +96,6 @@ pub(super) struct Fitted {
     pub(super) fitness: BTreeMap<NodeId, Fitness>,
 }
 
-/// The result of the evaluation phase of a round.
-#[derive(Default, Clone, Copy)]
-pub(super) struct Evaluated {
-    /// Number of workers that responded before the deadline.
-    pub(super) workers: u32,
-    /// The sum of their results.
-    pub(super) total: Evaluation,
-}
-
 /// The deadline of one phase of a round.
 ///
 /// The deadline cuts off stragglers. If too few workers have responded by then but transfers are still making
@@ -224,7 +215,7 @@ impl Leadership<'_> {
             let added = fitted.and_then(|(result, update)| {
                 collected.fitness.insert(worker, result.fitness);
                 if let Some(update) = update {
-                    average.add_encoded(&update, result.examples).map_err(Failure::Unable)?;
+                    average.add_encoded(update, result.update, result.examples).map_err(Failure::Unable)?;
                 }
                 Ok(result)
             });
@@ -391,9 +382,9 @@ impl Leadership<'_> {
         }
     }
 
-    /// Runs the evaluation phase.
-    pub(super) async fn evaluate(&self, round: u64) -> Evaluated {
-        let Ok(workers) = self.workers(0).await else { return Evaluated::default() };
+    /// Runs the evaluation phase, which delivers the average. Returns how many workers responded in time.
+    pub(super) async fn evaluate(&self, round: u64) -> u32 {
+        let Ok(workers) = self.workers(0).await else { return 0 };
         // Evaluate on the workers that are sampled for the next round, because they need these parameters for
         // that round anyway.
         let workers = self.config().sample(round + 1, workers);
@@ -411,21 +402,15 @@ impl Leadership<'_> {
             .collect();
 
         let mut count = 0;
-        let mut total = Evaluation::default();
         while let Some((worker, result)) = deadline.next(&mut results, count).await {
             match result {
-                Ok(result) => {
-                    count += 1;
-                    total.loss_sum += result.loss_sum;
-                    total.correct = total.correct.saturating_add(result.correct);
-                    total.examples = total.examples.saturating_add(result.examples);
-                }
+                Ok(_) => count += 1,
                 Err(failure) => {
                     let reason = failure.to_string();
                     self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
                 }
             }
         }
-        Evaluated { workers: count, total }
+        count
     }
 }

@@ -7,7 +7,7 @@ use super::train::{Engine, EngineError};
 /// Creates an engine.
 ///
 /// # Errors
-/// Returns [`EngineError::Unavailable`] for [`EngineKind::None`], and for [`EngineKind::Torch`] in a build
+/// Returns [`EngineError::Unavailable`] for an engine that does not train the built-in model, and for [`EngineKind::Torch`] in a build
 /// without the feature `torch`.
 pub fn open_engine(kind: EngineKind) -> Result<Box<dyn Engine>, EngineError> {
     match kind {
@@ -15,6 +15,10 @@ pub fn open_engine(kind: EngineKind) -> Result<Box<dyn Engine>, EngineError> {
         EngineKind::None => Err(EngineError::Unavailable {
             engine: "none",
             remedy: "it does not train; choose the engine 'builtin' for training",
+        }),
+        EngineKind::Python => Err(EngineError::Unavailable {
+            engine: "python",
+            remedy: "it trains only a client's model; choose the engine 'builtin' for the built-in one",
         }),
         #[cfg(feature = "torch")]
         EngineKind::Torch => Ok(Box::new(super::engine_torch::TorchEngine::new())),

@@ -17,9 +17,9 @@ pub type Events = Arc<dyn Fn(Event) + Send + Sync>;
 pub enum Event {
     /// This node has loaded its data and engine, and is ready for work.
     Ready {
-        /// Number of training examples on this node.
+        /// Number of training examples on this node, or 0 if they are a client's.
         train_examples: u64,
-        /// Number of test examples on this node.
+        /// Number of test examples on this node, or 0 if they are a client's.
         test_examples: u64,
         /// Whether the examples are the built-in synthetic ones.
         synthetic: bool,
@@ -101,7 +101,7 @@ pub enum Event {
         /// Whether the write may have taken effect despite the error.
         may_have_happened: bool,
     },
-    /// A round is trained, averaged and evaluated, and its checkpoint is acknowledged. The next round may have
+    /// A round is trained, averaged and delivered, and its checkpoint is acknowledged. The next round may have
     /// started already.
     RoundFinished {
         epoch: Epoch,
@@ -121,12 +121,8 @@ pub enum Event {
         fit_examples: u64,
         /// Mean training loss over the examples, as reported by the workers, or `None` if unknown.
         train_loss: Option<f64>,
+        /// Number of workers that received the average in the evaluation phase.
         evaluate_workers: u32,
-        evaluate_examples: u64,
-        /// Mean test loss over the examples.
-        loss: Option<f64>,
-        /// Share of test examples that were classified correctly.
-        accuracy: Option<f64>,
         /// Digest of the round's parameters.
         digest: Digest,
     },

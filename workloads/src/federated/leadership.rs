@@ -16,6 +16,7 @@ use transport::Transport;
 use super::config::Config;
 use super::event::{Event, Events};
 use super::initial::Initial;
+use super::participant::Models;
 use super::registrations::Registrations;
 use super::worker::Worker;
 
@@ -61,6 +62,7 @@ pub(crate) struct Aggregator {
     pub(crate) registrations: watch::Sender<Registrations>,
     pub(crate) initial: Initial,
     pub(crate) events: Events,
+    pub(crate) models: Models,
 }
 
 impl Aggregator {

@@ -13,7 +13,7 @@ use super::learner::{Learner, LearnerError, Update};
 use super::model;
 use super::shard::{self, Pool, ShardError, ShardId, ShardPlan};
 use super::source::Source;
-use super::train::{BatchOrder, Cancel, EngineError, Evaluation};
+use super::train::{BatchOrder, Cancel, EngineError};
 use super::trainer::Trainer;
 
 /// Why a node cannot train.
@@ -35,7 +35,7 @@ pub enum LocalError {
     Interrupted(String),
 }
 
-/// A node's training and test examples, and the thread that trains on them.
+/// A node's training examples, and the thread that trains on them.
 #[derive(Debug)]
 pub struct LocalLearner {
     node: NodeId,
@@ -50,7 +50,6 @@ pub struct LocalLearner {
 #[derive(Debug)]
 struct Shard {
     train: Arc<Examples>,
-    test: Arc<Examples>,
     is_synthetic: bool,
 }
 
@@ -85,10 +84,10 @@ impl LocalLearner {
         Self { node, seed: config.seed, training: config.training, fit_time, shard, trainer }
     }
 
-    /// Returns the numbers of training and test examples in the shard.
+    /// Returns the number of examples in the shard.
     #[must_use]
-    pub fn examples(&self) -> (u64, u64) {
-        (self.shard.train.len() as u64, self.shard.test.len() as u64)
+    pub fn examples(&self) -> u64 {
+        self.shard.train.len() as u64
     }
 
     #[must_use]
@@ -105,10 +104,7 @@ impl LocalLearner {
 fn read_shard(config: &Config, node: NodeId, nodes: &[NodeId]) -> Result<Shard, LocalError> {
     let place = nodes.iter().position(|other| *other == node).ok_or(LocalError::Stranger(node))?;
     let nodes = nodes.len();
-    let source = match &config.data {
-        Some(path) => Source::open(path)?,
-        None => Source::Synthetic { seed: config.seed },
-    };
+    let source = Source::of(config)?;
     source.check_shard(ShardId { place: place as u64 + 1, cut: ShardPlan::of(config, nodes) })?;
     let labels;
     let pool = match config.partition {
@@ -119,15 +115,8 @@ fn read_shard(config: &Config, node: NodeId, nodes: &[NodeId]) -> Result<Shard, 
         }
     };
     let mut train = shard::assign(config.partition, pool, nodes, config.examples_per_node, config.seed)?;
-    let pool = Pool::Len(Split::Test.examples());
-    let mut test = shard::assign(Partition::Iid, pool, nodes, config.test_examples_per_node, config.seed)?;
     let train = source.read(Split::Train, &train.swap_remove(place))?;
-    let test = source.read(Split::Test, &test.swap_remove(place))?;
-    Ok(Shard { train: Arc::new(train), test: Arc::new(test), is_synthetic: source.is_synthetic() })
-}
-
-fn failed(error: impl std::fmt::Display) -> LearnerError {
-    LearnerError(error.to_string())
+    Ok(Shard { train: Arc::new(train), is_synthetic: source.is_synthetic() })
 }
 
 #[async_trait]
@@ -140,13 +129,9 @@ impl Learner for LocalLearner {
             .trainer
             .fit(parameters, self.shard.train.clone(), order, self.training, &Cancel::new())
             .await;
-        let fitted = fitted.map_err(failed)?;
-        let parameters = model::encode(fitted.parameters).map_err(failed)?;
+        let fitted = fitted.map_err(LearnerError::of)?;
+        let parameters = model::encode(fitted.parameters).map_err(LearnerError::of)?;
         fit_time.await;
         Ok(Update { parameters, examples, loss: Some(fitted.loss) })
-    }
-
-    async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError> {
-        self.trainer.evaluate(parameters, self.shard.test.clone(), &Cancel::new()).await.map_err(failed)
     }
 }

@@ -1,4 +1,4 @@
-//! Federated learning on CIFAR-10. An aggregator sends *fit* (train) and *evaluate* instructions, and workers
+//! Federated learning on CIFAR-10, or with a user's client. An aggregator sends *fit* (train) and *evaluate* instructions, and workers
 //! respond with results. The aggregator averages the trained parameters (FedAvg, McMahan et al. 2017) and
 //! writes checkpoints to a store. The terms are those of the Flower framework.
 
@@ -13,6 +13,7 @@ mod engine;
 mod engine_builtin;
 #[cfg(feature = "torch")]
 mod engine_torch;
+mod evaluator;
 mod event;
 mod fit_time;
 #[cfg(feature = "fuzz")]
@@ -30,6 +31,7 @@ mod policy;
 mod pooled;
 mod probe;
 mod protocol;
+mod python;
 mod registrations;
 mod resume;
 mod seed;
@@ -45,20 +47,22 @@ mod worker;
 pub use average::{Accumulator, Average, AverageError};
 pub use checkpoint::assemble;
 pub use cifar::{DatasetStatus, FileStatus, Location, SHARD_FILE, status};
-pub use config::{Config, EngineKind, Partition, Policy, Profile, Training};
+pub use config::{Client, Config, EngineKind, Partition, Policy, Profile, Training};
 pub use data::{ARCHIVE_BYTES, ARCHIVE_MD5, ARCHIVE_SHA256, ARCHIVE_URL, DataError, Examples, PIXELS, Split};
 pub use engine::open_engine;
 pub use engine_builtin::BuiltinEngine;
 #[cfg(feature = "torch")]
 pub use engine_torch::TorchEngine;
+pub use evaluator::{Evaluator, Score, TestSet};
 pub use event::{Event, Events};
 pub use fit_time::FitTime;
 pub use learner::{Learner, LearnerError, Update};
 pub use local::{LocalError, LocalLearner};
 pub use model::ModelError;
 pub use node::{JobError, run};
-pub use participant::Participant;
+pub use participant::{Models, Participant};
 pub use pooled::PooledModels;
+pub use python::{Clients, Interpreter, PythonLearner};
 pub use shard::ShardError;
 pub use sized::SizedLearner;
 pub use source::Source;

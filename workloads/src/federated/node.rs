@@ -45,7 +45,7 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
     let worker = Arc::new(Worker::new(&participant, courier.clone()));
     worker.keep(initial.clone()).await;
 
-    let Participant { config, store, learning, events, .. } = participant;
+    let Participant { config, store, learning, events, models, .. } = participant;
     let initial = Initial::new(&config, initial);
     let registrations = watch::Sender::new(Registrations::default());
     let predecessors = Arc::new(Mutex::new(Predecessors::default()));
@@ -55,7 +55,8 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         predecessors: predecessors.clone(),
     }));
 
-    let aggregator = Aggregator { config, store, learning, courier, worker, registrations, initial, events };
+    let aggregator =
+        Aggregator { config, store, learning, courier, worker, registrations, initial, events, models };
 
     follow_epochs(&aggregator, &predecessors).await
 }

@@ -6,10 +6,14 @@ use bytes::Bytes;
 use replication::AnyStore;
 use replication::config::Exchange;
 use transport::Transport;
+use replication::blobs::Blob;
 
 use super::config::Config;
 use super::event::Events;
 use super::learner::Learner;
+
+/// Receives the model of each round that this node finishes as the aggregator, before that round's event.
+pub type Models = Arc<dyn Fn(&Blob) + Send + Sync>;
 
 /// The argument of [`run`](super::run).
 pub struct Participant {
@@ -21,7 +25,7 @@ pub struct Participant {
     /// How the aggregator distributes large parameters: directly to each worker, or with workers relaying
     /// them to each other.
     pub exchange: Exchange,
-    /// Trains and evaluates the model on this node's data.
+    /// Trains the model on this node's data.
     pub learner: Arc<dyn Learner>,
     /// The initial model, encoded; the same on every node.
     pub initial: Bytes,
@@ -29,6 +33,7 @@ pub struct Participant {
     /// scores.
     pub score: u32,
     pub events: Events,
+    pub models: Models,
 }
 
 impl std::fmt::Debug for Participant {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use replication::NodeId;
+use replication::{Digest, NodeId};
 use support::pool::Pool;
 
 use super::average::Accumulator;
@@ -114,8 +114,8 @@ struct PooledAverage {
 }
 
 impl Accumulator for PooledAverage {
-    fn add_encoded(&mut self, update: &[u8], examples: u64) -> Result<(), String> {
-        self.updates.push((self.models.find(update, &self.part)?, examples));
+    fn add_encoded(&mut self, update: Bytes, _: Digest, examples: u64) -> Result<(), String> {
+        self.updates.push((self.models.find(&update, &self.part)?, examples));
         Ok(())
     }
 
@@ -131,7 +131,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use rand::Rng as _;
-    use replication::Digest;
 
     use super::*;
     use crate::federated::seed::generator;
@@ -161,7 +160,9 @@ mod tests {
             let mut average = models.average(slice.clone());
             for node in nodes {
                 let update = models.update(NodeId(*node), 1, &models.initial()).unwrap();
-                average.add_encoded(&update[4 * slice.start..4 * slice.end], 1).unwrap();
+                average
+                    .add_encoded(update.slice(4 * slice.start..4 * slice.end), Digest::of(b"unused"), 1)
+                    .unwrap();
             }
             average.finish_encoded().unwrap()
         };
@@ -179,6 +180,8 @@ mod tests {
         assert!(models.check(&copy[4..]).is_err());
         copy[200_000] ^= 1;
         assert!(models.check(&copy).is_err());
-        assert!(models.average(0..copy.len() / 4).add_encoded(&copy, 1).is_err());
+        assert!(
+            models.average(0..copy.len() / 4).add_encoded(copy.into(), Digest::of(b"unused"), 1).is_err()
+        );
     }
 }

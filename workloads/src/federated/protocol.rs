@@ -23,7 +23,7 @@ pub(crate) const FIT: u8 = 65;
 /// Fetches a worker's trained parameters (its update). The request's header holds the update's digest and the
 /// range of parameters to return.
 pub(crate) const FETCH_UPDATE: u8 = 66;
-/// Asks a worker to evaluate. The response holds the result.
+/// Delivers a round's average, as a federated evaluation does. The response holds an empty result.
 pub(crate) const EVALUATE: u8 = 67;
 
 /// Sent by an aggregator to its successor to announce a leadership transfer, with the last round that the

@@ -12,13 +12,12 @@ use replication::NodeId;
 use replication::checkpoint::MAX_CHUNK_BYTES;
 
 use super::average::{Accumulator, Average};
-use super::config::Config;
+use super::config::{Config, EngineKind};
 use super::fit_time::Sampler;
 use super::learner::{Learner, LearnerError, Update};
 use super::model::{self, ModelError};
 use super::pooled::{MODELS, PooledModels};
 use super::seed::generator;
-use super::train::Evaluation;
 
 /// Largest absolute random value, similar in magnitude to the parameters of a real model.
 const SPREAD: f32 = 0.05;
@@ -63,12 +62,12 @@ impl SizedLearner {
         Self { on_this_thread: true, pooled, ..self }
     }
 
-    /// Creates the models for a job that this thread simulates. Returns `None` if a model fits into one chunk.
-    /// Such models cost little, so they are computed as in a real run.
+    /// Creates the models for a job that this thread simulates. Returns `None` if the job trains, or if a model
+    /// fits into one chunk. Such models cost little, so they are computed as in a real run.
     #[must_use]
     pub fn pooled_models(config: &Config) -> Option<PooledModels> {
-        let is_large = config.parameter_bytes > MAX_CHUNK_BYTES as u64;
-        is_large.then(|| draw(config.seed, config.parameters() + MODELS))?.ok().map(PooledModels::new)
+        let is_pooled = config.engine == EngineKind::None && config.parameter_bytes > MAX_CHUNK_BYTES as u64;
+        is_pooled.then(|| draw(config.seed, config.parameters() + MODELS))?.ok().map(PooledModels::new)
     }
 
     /// Returns the encoded initial parameters, which depend only on the job's seed and parameter size.
@@ -109,14 +108,14 @@ impl Learner for SizedLearner {
         Ok(Update { parameters, examples: 1, loss: None })
     }
 
-    async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError> {
+    async fn check(&self, parameters: Bytes) -> Result<(), LearnerError> {
         let checked = match &self.pooled {
             Some(pooled) => pooled.check(&parameters).map(drop),
             None => {
                 model::decode_sized(&parameters, self.parameters).map(drop).map_err(|error| error.to_string())
             }
         };
-        checked.map(|()| Evaluation::default()).map_err(LearnerError)
+        checked.map_err(LearnerError)
     }
 
     fn average(&self, slice: Range<usize>) -> Box<dyn Accumulator> {
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn parameters_of_another_size_are_refused_and_nothing_is_evaluated() {
+    async fn parameters_of_another_size_are_refused() {
         let learner = SizedLearner {
             node: NodeId(1),
             seed: 7,
@@ -188,7 +187,7 @@ mod tests {
             on_this_thread: true,
         };
         assert!(learner.fit(1, vec![0; 4].into()).await.is_err());
-        assert!(learner.evaluate(vec![0; 4].into()).await.is_err());
-        assert_eq!(learner.evaluate(vec![0; 8].into()).await.unwrap(), Evaluation::default());
+        assert!(learner.check(vec![0; 4].into()).await.is_err());
+        assert!(learner.check(vec![0; 8].into()).await.is_ok());
     }
 }

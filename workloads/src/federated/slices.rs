@@ -129,7 +129,7 @@ impl Worker {
         let mut missing = Vec::new();
         while let Some((of, bytes)) = fetched.next().await {
             let added = bytes.and_then(|bytes| {
-                let added = average.add_encoded(&bytes, of.examples);
+                let added = average.add_encoded(bytes, of.update, of.examples);
                 added.map_err(|reason| Missing::new(of.worker, Cause::Unusable, reason))
             });
             missing.extend(added.err());
@@ -142,9 +142,11 @@ impl Worker {
     }
 }
 
-/// Splits `parameters` parameters into consecutive slices for `workers` workers.
-fn slices(parameters: usize, workers: usize) -> Vec<Range<u64>> {
+/// Splits `parameters` parameters into consecutive slices for `workers` workers. Each starts at a multiple of
+/// `alignment`.
+fn slices(parameters: usize, workers: usize, alignment: usize) -> Vec<Range<u64>> {
     let width = parameters.div_ceil(SLICES_PER_WORKER * workers.max(1)).max(LEAST_PER_SLICE);
+    let width = width.next_multiple_of(alignment);
     (0..parameters).step_by(width).map(|begin| begin as u64..(begin + width).min(parameters) as u64).collect()
 }
 
@@ -195,7 +197,9 @@ impl Leadership<'_> {
     ) -> Option<Bytes> {
         let mut averagers: BTreeSet<NodeId> =
             results.keys().copied().filter(|node| *node != self.epoch.node).collect();
-        let slices = slices(self.config().parameters(), averagers.len());
+        // A number in a client's model may take two words.
+        let alignment = if self.config().client.is_some() { 2 } else { 1 };
+        let slices = slices(self.config().parameters(), averagers.len(), alignment);
         let start = || Progress {
             waiting: slices.clone().into(),
             averaged: Assembly::new(self.config().parameters() * size_of::<f32>()),
@@ -341,7 +345,7 @@ mod tests {
     #[test]
     fn slices_cover_every_parameter_exactly_once() {
         for (parameters, workers) in [(1, 3), (7, 2), (62_006, 9), (2_000_000, 9), (2_000_000, 1), (5, 0)] {
-            let slices = slices(parameters, workers);
+            let slices = slices(parameters, workers, 1);
             assert_eq!((slices[0].start, slices.last().unwrap().end), (0, parameters as u64));
             assert!(
                 slices.windows(2).all(|pair| pair[0].end == pair[1].start && pair[0].start < pair[0].end)

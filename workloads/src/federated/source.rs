@@ -8,6 +8,7 @@
 use std::path::Path;
 
 use super::cifar::Location;
+use super::config::Config;
 use super::data::{DataError, Examples, PIXELS, Split};
 use super::shard::ShardId;
 use super::synthetic;
@@ -36,6 +37,11 @@ impl Source {
     /// Returns a [`DataError`] that names the faulty file and a remedy.
     pub fn open(path: &Path) -> Result<Self, DataError> {
         Location::open(path).map(Self::Cifar)
+    }
+
+    /// Opens the examples of the job `config`.
+    pub(super) fn of(config: &Config) -> Result<Self, DataError> {
+        config.data.as_deref().map_or(Ok(Self::Synthetic { seed: config.seed }), Self::open)
     }
 
     /// If the source holds only one node's share of the images (its shard), returns the ID of that shard. All

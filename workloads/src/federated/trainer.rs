@@ -12,7 +12,7 @@ use super::config::{EngineKind, Training};
 use super::data::Examples;
 use super::engine::open_engine;
 use super::model;
-use super::train::{BatchOrder, Cancel, Engine, EngineError, Evaluation, FitOutcome};
+use super::train::{BatchOrder, Cancel, Engine, EngineError, FitOutcome};
 
 /// Niceness of the training thread: the lowest priority.
 const NICENESS: libc::c_int = 19;
@@ -113,22 +113,6 @@ impl Trainer {
         .await
     }
 
-    /// Runs [`Engine::evaluate`] on encoded parameters. Dropping the future cancels the job.
-    ///
-    /// # Errors
-    /// Same as [`Self::fit`].
-    pub async fn evaluate(
-        &self,
-        parameters: Bytes,
-        examples: Arc<Examples>,
-        cancel: &Cancel,
-    ) -> Result<Evaluation, EngineError> {
-        self.submit(parameters, cancel, move |engine, parameters, cancel| {
-            engine.evaluate(parameters, &examples, cancel)
-        })
-        .await
-    }
-
     /// Decodes the parameters and runs `compute` on the training thread, unless the job is cancelled while it
     /// is queued.
     async fn submit<T: Send + 'static>(
@@ -166,7 +150,7 @@ impl Drop for CancelOnDrop {
 }
 
 /// Gives the calling thread the lowest priority.
-fn lower_priority() -> std::io::Result<()> {
+pub(super) fn lower_priority() -> std::io::Result<()> {
     // SAFETY: the call takes numbers only. On Linux niceness is per thread, and 0 means the calling thread.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
     if status == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }

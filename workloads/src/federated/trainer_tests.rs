@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::super::data::Split;
 use super::super::source::Source;
+use super::super::train::Evaluation;
 use super::*;
 
 const TRAINING: Training = Training { local_epochs: 1, batch_size: 32, lr: 0.001, momentum: 0.9 };
@@ -23,6 +24,10 @@ fn endless() -> (BatchOrder, Training) {
     (BatchOrder::new(1, 1, 1, 64, &training), training)
 }
 
+async fn fit_once(trainer: &Trainer, parameters: Bytes, cancel: &Cancel) -> Result<FitOutcome, EngineError> {
+    trainer.fit(parameters, examples(), BatchOrder::new(1, 1, 1, 64, &TRAINING), TRAINING, cancel).await
+}
+
 #[tokio::test]
 async fn the_trainer_returns_the_same_results_as_its_engine() {
     let trainer = Trainer::start(EngineKind::Builtin).await.unwrap();
@@ -31,9 +36,7 @@ async fn the_trainer_returns_the_same_results_as_its_engine() {
     let mut engine = open_engine(EngineKind::Builtin).unwrap();
     assert_eq!(trainer.engine(), engine.name());
     assert_eq!(fit, engine.fit(&model::initial(1), &examples(), &order, TRAINING, &Cancel::new()).unwrap());
-    let evaluation = trainer.evaluate(start(), examples(), &Cancel::new()).await.unwrap();
-    assert_eq!(evaluation.examples, 64);
-    let error = trainer.evaluate(Bytes::from_static(b"no parameters"), examples(), &Cancel::new()).await;
+    let error = fit_once(&trainer, Bytes::from_static(b"no parameters"), &Cancel::new()).await;
     assert!(matches!(error, Err(EngineError::Model(_))));
 }
 
@@ -45,8 +48,8 @@ async fn dropping_the_future_cancels_the_work() {
     let fit = trainer.fit(start(), examples(), order, training, &cancel);
     assert!(tokio::time::timeout(Duration::from_millis(50), fit).await.is_err());
     assert!(!cancel.is_cancelled());
-    // The evaluation can complete only if the cancelled job has released the training thread.
-    trainer.evaluate(start(), examples(), &cancel).await.unwrap();
+    // The next job can complete only if the cancelled job has released the training thread.
+    fit_once(&trainer, start(), &cancel).await.unwrap();
 }
 
 #[tokio::test]
@@ -62,7 +65,7 @@ async fn cancelling_stops_training() {
     assert!(matches!(fit, Err(EngineError::Cancelled)));
 }
 
-/// An engine that reports its thread's name and niceness.
+/// An engine that reports its thread's name and niceness, and panics once nobody listens.
 #[cfg(target_os = "linux")]
 struct Probe(Box<dyn Engine>, mpsc::Sender<(String, i64)>);
 
@@ -91,7 +94,7 @@ impl Engine for Probe {
     }
 
     fn evaluate(&mut self, _: &[f32], _: &Examples, _: &Cancel) -> Result<Evaluation, EngineError> {
-        panic!("the test's engine fails")
+        unreachable!("a trainer does not evaluate")
     }
 }
 
@@ -110,9 +113,10 @@ async fn the_thread_has_a_name_and_the_lowest_priority() {
         assert!(!name.starts_with("rayon"), "{name}");
     }
     assert_eq!(reported.recv().unwrap(), ("train".to_owned(), 19));
+    drop(reported);
     // After the engine panics, the current call and all later calls fail.
     for _ in 0..2 {
-        let result = trainer.evaluate(start(), examples(), &Cancel::new()).await;
+        let result = fit_once(&trainer, start(), &Cancel::new()).await;
         assert!(matches!(result, Err(EngineError::Stopped)));
     }
 }

@@ -1,4 +1,4 @@
-//! The worker: it registers with the aggregator, and trains and evaluates on instruction.
+//! The worker: it registers with the aggregator, and trains on instruction.
 //!
 //! A worker does not track the progress of the job. Each instruction carries the aggregator's epoch, so that
 //! the worker can refuse a stale aggregator, and the digest of the parameters to work on.
@@ -29,6 +29,7 @@ use super::policy::Fitness;
 use super::probe::Probes;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};
 use super::registrations::{Predecessors, Registrations};
+use super::train::Evaluation;
 
 /// Number of versions of the global parameters that a worker keeps in memory: one to train from and one to
 /// evaluate.
@@ -345,7 +346,17 @@ impl Worker {
                 // Free the previous round's update, which is no longer needed.
                 self.state().update = None;
                 let begun = tokio::time::Instant::now();
-                let update = self.learner.fit(round, parameters).await.map_err(|error| error.to_string())?;
+                let update = match self.learner.fit(round, parameters).await {
+                    Ok(update) => update,
+                    Err(error) if self.learner.fails_job() => {
+                        let reason =
+                            format!("round {round}: the client of node {} failed: {error}", self.node);
+                        (self.events)(Event::JobFailed { epoch, reason });
+                        // With an answer, the aggregator could finish the round or report a failure of its own.
+                        return std::future::pending().await;
+                    }
+                    Err(error) => return Err(error.to_string()),
+                };
                 let train_ns = begun.elapsed().as_nanos() as u64;
                 let examples = update.examples;
                 let loss = update.loss;
@@ -423,8 +434,12 @@ impl Worker {
             let fit = async |parameters| self.fit(instruction, parameters).await;
             return Ok(protocol::frame(tag, &self.execute(instruction, sent, fit).await?));
         }
-        let evaluate =
-            async |parameters| self.learner.evaluate(parameters).await.map_err(|error| error.to_string());
+        // The model is scored outside the job. The answer is an empty result, so that the traffic is still that of a
+        // federated evaluation.
+        let evaluate = async |parameters| {
+            let checked = self.learner.check(parameters).await;
+            checked.map(|()| Evaluation::default()).map_err(|error| error.to_string())
+        };
         Ok(protocol::frame(tag, &self.execute(instruction, sent, evaluate).await?))
     }
 

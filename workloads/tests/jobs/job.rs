@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 use transport::Transport;
 use transport::channel::LinkSpec;
 use workloads::federated::{
-    self, Config, EngineKind, Evaluation, Event, JobError, Learner, LearnerError, Participant, Partition,
-    Policy, Profile, SizedLearner, Training, Update, model,
+    self, Config, EngineKind, Event, JobError, Learner, LearnerError, Participant, Partition, Policy,
+    Profile, SizedLearner, Training, Update, model,
 };
 
 /// What the fake learner adds to every parameter in a round.
@@ -47,10 +47,9 @@ impl Learner for FakeLearner {
         Ok(Update { parameters: model::encode(trained).unwrap(), examples: 100, loss: Some(2.0) })
     }
 
-    async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError> {
+    async fn check(&self, parameters: Bytes) -> Result<(), LearnerError> {
         tokio::time::sleep(self.evaluating).await;
-        let parameters = model::decode(&parameters).map_err(|error| LearnerError(error.to_string()))?;
-        Ok(Evaluation { loss_sum: f64::from(parameters[0]) * 10.0, correct: 1, examples: 10 })
+        model::decode(&parameters).map(drop).map_err(|error| LearnerError(error.to_string()))
     }
 }
 
@@ -75,6 +74,7 @@ pub(crate) fn config(nodes: u64, rounds: u64, profile: Profile) -> Config {
         stateless: false,
         policy: Policy::First,
         engine: EngineKind::Builtin,
+        client: None,
         parameter_bytes: model::ENCODED_BYTES as u64,
         fit_time: Default::default(),
     }
@@ -206,6 +206,7 @@ impl Job {
             score: 500,
             initial: Bytes::from_owner(Watched { bytes, _there: there }),
             events: Arc::new(move |event| events.send_modify(|events| events.push((node, event)))),
+            models: Arc::new(|_| {}),
         };
         let job = tokio::spawn(federated::run(participant));
         self.nodes.insert(node, Node { initial, store, learning, replication, job });

@@ -102,10 +102,8 @@ impl NodeView {
 /// Results of a finished round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct FinishedRound {
-    /// Mean test loss.
-    pub loss: Option<f64>,
-    /// Fraction of test samples classified correctly.
-    pub accuracy: Option<f64>,
+    /// Mean training loss.
+    pub train_loss: Option<f64>,
     pub round_ns: u64,
 }
 
@@ -525,8 +523,8 @@ impl Cluster {
                 self.record_epoch(epoch);
                 self.round = self.round.max(round);
             }
-            Event::RoundFinished { round, loss, accuracy, round_ns, fit_workers, .. } => {
-                let finished = FinishedRound { loss, accuracy, round_ns };
+            Event::RoundFinished { round, train_loss, round_ns, fit_workers, .. } => {
+                let finished = FinishedRound { train_loss, round_ns };
                 // If a failover happens after a round's results were averaged, the new aggregator only
                 // evaluates that round and reports no training workers. Such a report must not replace a
                 // report of the full round.
@@ -683,9 +681,6 @@ mod tests {
                 fit_examples: 0,
                 train_loss: None,
                 evaluate_workers: 2,
-                evaluate_examples: 2,
-                loss: None,
-                accuracy: None,
                 digest: Digest::of(b"x"),
             };
             cluster.observe(NodeId(1), &NodeEvent::Federated(finished));

@@ -6,20 +6,25 @@
 //! with the controller (PDEATHSIG), and the agent exits when its stdin closes.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::pin::Pin;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use node::control::codec::MAX_LINE_BYTES;
-use node::control::{Signal, ToNode};
+use node::control::{FromNode, Message as _, Signal, ToNode};
+use node::spool::Spool;
 use replication::NodeId;
 use schema::inventory::Host;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, interval_at, timeout, timeout_at};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval_at, timeout};
 
 use super::process::{Processes, child_command, describe};
 use super::{HostRecord, Pipes, Placement, PowerCut};
@@ -48,9 +53,31 @@ pub struct Hosts {
     records: Vec<HostRecord>,
     remotes: BTreeMap<NodeId, Remote>,
     /// The connections over which restarted nodes ran before they were killed. They stay open because the
-    /// first agent of each node must keep the node's store folder until the run is over. Later agents exit by
-    /// themselves.
+    /// first agent of each node must keep the node's store folder until the run is over, and any agent its
+    /// spool. The others exit by themselves.
     keepers: Vec<Remote>,
+    /// The tasks that read the connections.
+    readers: JoinSet<()>,
+    inbox: Inbox,
+}
+
+/// Receives the files of all hosts.
+#[derive(Debug, Clone, Default)]
+struct Inbox {
+    spool: Option<Spool>,
+    pieces: Arc<AtomicU64>,
+}
+
+impl Inbox {
+    fn receive(&self, line: &[u8]) {
+        if let Some(spool) = &self.spool
+            && let Ok(FromNode::Piece(piece)) = FromNode::from_json(line)
+            // Whoever needs the file reports that it is missing.
+            && spool.receive(&piece).is_ok()
+        {
+            self.pieces.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 /// The connection to the agent that runs one node: a local ssh or launcher process.
@@ -59,6 +86,8 @@ struct Remote {
     command: Child,
     signals: mpsc::Sender<Signal>,
     fate: Fate,
+    /// The exit code of a node whose agent still runs.
+    exit_code: Arc<OnceLock<u8>>,
 }
 
 impl Remote {
@@ -84,7 +113,15 @@ impl Hosts {
     /// Places node i on the i-th of `hosts`. `records` are the results of the host checks.
     #[must_use]
     pub fn new(hosts: Vec<Host>, reach: Reach, records: Vec<HostRecord>) -> Self {
-        Self { hosts, reach, records, remotes: BTreeMap::new(), keepers: Vec::new() }
+        Self {
+            hosts,
+            reach,
+            records,
+            remotes: BTreeMap::new(),
+            keepers: Vec::new(),
+            readers: JoinSet::new(),
+            inbox: Inbox::default(),
+        }
     }
 
     fn host(&self, node: NodeId) -> anyhow::Result<&Host> {
@@ -120,12 +157,19 @@ impl Placement for Hosts {
         let (orders, near_orders) = tokio::io::duplex(BUFFER_BYTES);
         let (far_news, news) = tokio::io::duplex(BUFFER_BYTES);
         tokio::spawn(pass_orders(near_orders, waiting, stdin));
-        tokio::spawn(pass_news(stdout, far_news));
-        if let Some(before) = self.remotes.insert(node, Remote { command, signals, fate: Fate::Runs }) {
+        let exit_code = Arc::<OnceLock<u8>>::default();
+        self.readers.spawn(pass_news(stdout, far_news, self.inbox.clone(), exit_code.clone()));
+        if let Some(before) =
+            self.remotes.insert(node, Remote { command, signals, fate: Fate::Runs, exit_code })
+        {
             self.keepers.retain_mut(|keeper| matches!(keeper.command.try_wait(), Ok(None)));
             self.keepers.push(before);
         }
         Ok(Pipes { stdin: Box::new(orders), stdout: Box::new(news) })
+    }
+
+    fn receive_into(&mut self, spool: Spool) {
+        self.inbox.spool = Some(spool);
     }
 
     fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
@@ -170,7 +214,9 @@ impl Placement for Hosts {
         let name = self.host(node).map(|host| host.name.clone()).unwrap_or_default();
         let remote = self.remotes.get_mut(&node)?;
         let status = match remote.command.try_wait() {
-            Ok(status) => status,
+            Ok(status) => {
+                status.or(remote.exit_code.get().map(|code| ExitStatus::from_raw(i32::from(*code) << 8)))
+            }
             Err(error) => return Some(format!("exit status unknown: {error}")),
         };
         let code = status.map(|status| status.code());
@@ -211,16 +257,25 @@ impl Placement for Hosts {
 }
 
 impl Hosts {
-    /// Closes every connection and waits for the hosts to clean up.
+    /// Closes every connection and waits for the hosts to send their spools and clean up.
     async fn hang_up(&mut self) {
         let remotes = std::mem::take(&mut self.remotes).into_values().chain(self.keepers.drain(..));
         let mut connections: Vec<Child> = remotes.map(Remote::hang_up).collect();
-        let deadline = Instant::now() + TIDY_TIMEOUT;
-        for command in &mut connections {
-            // The local ssh or launcher process exits after the remote agent does. By then the host's ports
-            // are free and its stores are removed.
-            let _ = timeout_at(deadline, command.wait()).await;
+        let pieces = || self.inbox.pieces.load(Ordering::Relaxed);
+        let mut closing = Box::pin(async {
+            for command in &mut connections {
+                // The local ssh or launcher process exits after the remote agent does. By then the host's ports
+                // are free and its stores are removed.
+                let _ = command.wait().await;
+            }
+            while self.inbox.spool.is_some() && self.readers.join_next().await.is_some() {}
+        });
+
+        let mut before = pieces();
+        while timeout(TIDY_TIMEOUT, &mut closing).await.is_err() && pieces() > before {
+            before = pieces();
         }
+        drop(closing);
         Processes::end(connections.iter_mut());
     }
 }
@@ -286,24 +341,36 @@ async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, 
     }
 }
 
-/// Forwards the host's output to the controller. Stops after the report that the node was killed, because
-/// that is always the last line.
-async fn pass_news(host: ChildStdout, mut news: DuplexStream) {
+/// Forwards the host's output to the controller, up to the report that the node was killed or has exited. Pieces go to
+/// `inbox` instead, also after that report.
+async fn pass_news(host: ChildStdout, news: DuplexStream, inbox: Inbox, exit_code: Arc<OnceLock<u8>>) {
     let mut host = BufReader::new(host);
-    let last = br#"{"type":"signalled","signal":"kill""#;
+    let mut news = Some(news);
     loop {
         let mut line = Vec::new();
         let read = (&mut host).take(MAX_LINE_BYTES as u64).read_until(b'\n', &mut line).await;
-        if !matches!(read, Ok(1..)) || news.write_all(&line).await.is_err() || line.starts_with(last) {
+        if !matches!(read, Ok(1..)) {
             return;
+        }
+
+        if line.starts_with(br#"{"type":"piece""#) {
+            inbox.receive(&line);
+        } else if line.starts_with(br#"{"type":"exited""#)
+            && let Ok(FromNode::Exited { code }) = FromNode::from_json(&line)
+        {
+            exit_code.get_or_init(|| code);
+            news = None;
+        } else if let Some(open) = &mut news {
+            let is_last = line.starts_with(br#"{"type":"signalled","signal":"kill""#);
+            if open.write_all(&line).await.is_err() || is_last {
+                news = None;
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use node::control::FromNode;
-
     use super::*;
 
     const SIGN: &str = r#"{"type":"clock_probe","request_id":0}"#;

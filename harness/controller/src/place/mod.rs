@@ -20,6 +20,7 @@ use anyhow::Context as _;
 use node::board::Board;
 pub use node::control::controller_end::Pipes;
 use node::control::{Captured, Status};
+use node::spool::Spool;
 use replication::NodeId;
 use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,9 @@ pub trait Placement: fmt::Debug {
     /// # Errors
     /// If it cannot be started.
     fn start(&mut self, node: NodeId, log: &Path) -> anyhow::Result<Pipes>;
+
+    /// Names the spool for the files that nodes send. Only nodes on other hosts do that.
+    fn receive_into(&mut self, _spool: Spool) {}
 
     /// Brings the traffic in the last `status` of `node` up to date, if that is possible without asking the node.
     fn update_traffic(&self, _node: NodeId, _status: &mut Status) {}

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use replication::event::{AdmissionState, StoreEvent};
 use replication::{CheckpointId, Epoch, NodeId};
 use schema::units::{show_bytes, show_ns};
-use workloads::federated::Event;
+use workloads::federated::{Event, Score};
 
 pub(crate) use self::summary::line;
 use crate::cluster::{Cluster, list};
@@ -112,22 +112,16 @@ impl Progress {
 
         match event {
             // No worker trained: a failover happened after the round's updates were averaged, so the new
-            // aggregator only evaluated the result.
-            NodeEvent::Federated(Event::RoundFinished { round, loss, accuracy, fit_workers: 0, .. }) => {
-                let loss = loss.map(|_| format!(", loss {}", show_loss(*loss))).unwrap_or_default();
-                let accuracy =
-                    accuracy.map(|_| format!(", accuracy {}", show_share(*accuracy))).unwrap_or_default();
-                self.note(&format!("round {round}/{} completed after failover{loss}{accuracy}", self.rounds));
+            // aggregator only delivered the result.
+            NodeEvent::Federated(Event::RoundFinished { round, fit_workers: 0, .. }) => {
+                self.note(&format!("round {round}/{} completed after failover", self.rounds));
             }
-            NodeEvent::Federated(Event::RoundFinished { round, loss, accuracy, round_ns, .. }) => {
+            NodeEvent::Federated(Event::RoundFinished { round, train_loss, round_ns, .. }) => {
                 let put = cluster.puts.iter().rfind(|put| put.held.id.round == *round);
                 let checkpoint = put.map_or_else(String::new, |put| {
                     format!(", checkpoint {} in {}", show_bytes(put.bytes), show_ns(put.put_ns))
                 });
-                let learned = match (loss, accuracy) {
-                    (None, None) => String::new(),
-                    _ => format!("loss {}, accuracy {}, ", show_loss(*loss), show_share(*accuracy)),
-                };
+                let learned = train_loss.map(|loss| format!("training loss {loss:.4}, ")).unwrap_or_default();
                 let time = show_ns(*round_ns);
                 self.note(&format!("round {round}/{}: {learned}{time}{checkpoint}", self.rounds));
             }
@@ -158,6 +152,14 @@ impl Progress {
         }
     }
 
+    /// Prints the score of the model of `round`.
+    pub(crate) fn evaluated(&self, round: u64, score: Score, is_synthetic: bool) {
+        let loss = show_loss(score.loss);
+        let accuracy =
+            show_accuracy(score.accuracy.filter(|share| (0.0..=1.0).contains(share)), is_synthetic);
+        self.detail(&format!("model of round {round}: test loss {loss}, accuracy {accuracy}"));
+    }
+
     /// Prints a store event of `node` if it is noteworthy.
     pub fn store(&self, node: NodeId, event: &StoreEvent) {
         let is_repeated = matches!(event, StoreEvent::Admission { state: AdmissionState::NoQuorum { .. } })
@@ -180,9 +182,8 @@ impl Progress {
 
         // The status is split over two lines, so that nothing is cut off at 80 columns.
         bar.set_message(format!(
-            "loss {}, accuracy {}, checkpoint {checkpoint}",
-            show_loss(last.and_then(|round| round.loss)),
-            show_share(last.and_then(|round| round.accuracy)),
+            "training loss {}, checkpoint {checkpoint}",
+            show_loss(last.and_then(|round| round.train_loss)),
         ));
         bar.set_prefix(format!(
             "round {}/{}, aggregator {}, alive {}/{}",
@@ -252,6 +253,11 @@ fn write_line(text: &str) {
 
 fn show_loss(loss: Option<f64>) -> String {
     loss.map_or_else(|| "-".into(), |loss| format!("{loss:.4}"))
+}
+
+fn show_accuracy(accuracy: Option<f64>, is_synthetic: bool) -> String {
+    let data = if is_synthetic && accuracy.is_some() { " on synthetic data" } else { "" };
+    show_share(accuracy) + data
 }
 
 fn show_share(share: Option<f64>) -> String {

@@ -5,7 +5,7 @@ use std::fmt;
 use schema::rows::STAGES;
 use schema::units::{show_bytes, show_known_ns, show_ns};
 
-use super::{show_loss, show_share};
+use super::{show_accuracy, show_loss};
 use crate::record::{AnySummary, FinalCheckpoint, Outcome, RunSummary, Summary, pretty};
 
 /// Default terminal width, in columns.
@@ -75,7 +75,14 @@ fn summary_text(summary: &Summary) -> String {
         ("outcome", show_outcome(summary.run.outcome).to_owned()),
         ("backend", backend),
         ("rounds", format!("{} of {}{before}", summary.rounds_finished, summary.rounds)),
-        ("loss, accuracy", format!("{}, {}", show_loss(summary.loss), show_share(summary.accuracy))),
+        (
+            "loss, accuracy",
+            format!(
+                "{}, {}",
+                show_loss(summary.loss),
+                show_accuracy(summary.accuracy, summary.synthetic_data)
+            ),
+        ),
         ("nodes alive", format!("{} of {}", summary.run.nodes_alive, summary.run.nodes)),
         ("checkpoint", checkpoint),
         ("checkpoints lost", summary.checkpoints_lost.to_string()),
@@ -103,9 +110,16 @@ fn summary_text(summary: &Summary) -> String {
         let reached = summary
             .to_target_ns
             .map(|ns| format!("after {} and {}", show_ns(ns), size(summary.to_target_bytes)));
-        let missing = if summary.rounds_before > 0 { "not timed in a resumed run" } else { "not reached" };
+        let missing = match summary.rounds_before {
+            1.. => "not timed in a resumed run",
+            0 if summary.accuracy >= summary.target_accuracy => "not timed, because a round has no accuracy",
+            0 => "not reached",
+        };
         let reached = reached.unwrap_or_else(|| missing.into());
-        text += &line("target accuracy", format!("{} {reached}", show_share(summary.target_accuracy)));
+        text += &line(
+            "target accuracy",
+            format!("{} {reached}", show_accuracy(summary.target_accuracy, summary.synthetic_data)),
+        );
     }
 
     text.extend(summary.quorum_loss.as_ref().map(|loss| line("quorum lost", loss)));

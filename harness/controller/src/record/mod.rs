@@ -364,9 +364,6 @@ mod tests {
             fit_examples: 9000,
             train_loss: Some(2.25),
             evaluate_workers: 9,
-            evaluate_examples: 1800,
-            loss: Some(f64::NAN),
-            accuracy: None,
             digest: Digest::of(b"x"),
         })
     }

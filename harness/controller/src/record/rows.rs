@@ -20,9 +20,6 @@ pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round>
         fit_examples,
         train_loss,
         evaluate_workers,
-        evaluate_examples,
-        loss,
-        accuracy,
         digest,
     } = *event
     else {
@@ -44,9 +41,6 @@ pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round>
         fit_examples: seen.then_some(fit_examples),
         train_loss,
         evaluate_workers,
-        evaluate_examples,
-        loss,
-        accuracy,
         digest: digest.to_hex(),
         ..Round::default()
     })

@@ -118,6 +118,13 @@ impl RunSummary {
             false => format!("{}; results are incomplete: {error}", self.message),
         });
     }
+
+    /// Records that a signal has stopped the run after its work was done, but before all of it was measured.
+    pub(crate) fn mark_stopped(&mut self, outcome: Outcome) {
+        self.outcome = outcome;
+        self.exit_code = outcome.exit().code();
+        self.message += "; a signal has stopped the evaluation";
+    }
 }
 
 /// The summary of any workload.
@@ -200,6 +207,7 @@ pub struct Summary {
     pub encode_ns_per_checkpoint: Option<u64>,
     /// Time that all nodes spent on decoding messages and parameters, per acknowledged global checkpoint.
     pub decode_ns_per_checkpoint: Option<u64>,
+    /// Whether the loss and the accuracy are on the built-in synthetic data.
     pub synthetic_data: bool,
     /// Time from the moment when all nodes were ready and one led, to the end of the last round.
     pub job_ns: Option<u64>,

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use node::control::ToNode;
 use node::meter::Usage;
@@ -14,7 +15,7 @@ use schema::units::nanoseconds;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Controller, Ending, Step, Workload};
+use super::{Controller, Ending, Step, Stop, Workload};
 use crate::cluster::{NodeView, list};
 use crate::record::{
     ControllerEvent, FailoverSummary, Last, Outcome, Ports, RunSummary, TrafficSummary,
@@ -61,6 +62,12 @@ impl Controller {
         self.progress.clear();
         self.report_remaining_faults();
 
+        match workload.afterwards(&mut self, &ending).await {
+            Ok(Some(stop)) if ending == Ending::Completed => summary.as_mut().mark_stopped(stop.outcome()),
+            Ok(_) => {}
+            Err(error) => summary.as_mut().mark_incomplete(&error),
+        }
+
         let tables = self.write_tables(summary.as_mut());
         let written = workload.finish(&self, &mut summary).and(tables);
         let written = written.and_then(|()| self.write_summary(&mut summary));
@@ -72,6 +79,12 @@ impl Controller {
         self.manifest.ended(summarised.outcome, summarised.message.clone(), summarised.exit_code);
         self.recorder.manifest(&self.manifest)?;
         Ok(summary)
+    }
+
+    /// Returns a signal that has arrived while this thread was busy.
+    pub(crate) async fn pending_stop(&mut self) -> Option<Stop> {
+        // The signal passes through the runtime and another task.
+        tokio::time::timeout(Duration::from_millis(1), self.stops.recv()).await.ok()?
     }
 
     /// Tells the user which faults and changes of members did not happen before the run ended.

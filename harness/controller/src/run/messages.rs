@@ -44,6 +44,8 @@ impl Controller {
                 }
             }
             Incoming::Message(FromNode::Board { board, throttled }) => self.board(node, *board, throttled),
+            // The placement has taken these out of the stream.
+            Incoming::Message(FromNode::Exited { .. } | FromNode::Piece(_)) => {}
             Incoming::Unreadable(reason) => {
                 self.progress.warn(&format!("node {node} sent an invalid message: {reason}"));
                 self.recorder.controller_event(&ControllerEvent::UnreadableLine { target: node, reason })?;
@@ -87,6 +89,9 @@ impl Controller {
             entry: self.roster.entry(node),
             bootstrap: Default::default(),
             model: self.model.clone(),
+            spool: self.spool.clone(),
+            sends_test_examples: self.trial.plan.has_remote_data() && self.start_ns.is_none(),
+            client_source: self.client_source.clone(),
         };
         self.links.send(node, ToNode::Start(Box::new(start)));
 

@@ -120,6 +120,10 @@ pub struct Controller {
     stores: Stores,
     /// The output file for the trained model.
     model: Option<PathBuf>,
+    /// The folder in which nodes leave models for their evaluation.
+    pub(crate) spool: Option<PathBuf>,
+    /// The text of the file of `--client`.
+    pub(crate) client_source: Option<String>,
     stops: mpsc::Receiver<Stop>,
     ticks: Interval,
     links: Links,
@@ -209,6 +213,8 @@ impl Controller {
             recorder,
             stores: Stores::new(folder, volumes),
             model: model.transpose()?,
+            spool: None,
+            client_source: None,
             progress,
             placement,
             stops,
@@ -224,12 +230,12 @@ impl Controller {
     }
 
     /// Describes the expected duration of the run. Returns an empty string if it cannot be estimated: for
-    /// remote hosts, simulations, services that run until stopped, and resumed runs.
+    /// remote hosts, simulations, services that run until stopped, users' clients, and resumed runs.
     fn expected(&self) -> String {
         let plan = &self.trial.plan;
         let here = matches!(plan.placement, PlacementKind::Process | PlacementKind::Netns);
         let ends = plan.service().is_none_or(|service| service.load.clients > 0);
-        if !here || !ends || self.manifest.resumed_from.is_some() {
+        if !here || !ends || self.client_source.is_some() || self.manifest.resumed_from.is_some() {
             return String::new();
         }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -275,9 +275,6 @@ fn finished(epoch: Epoch, round: u64, digest: Digest) -> Event {
         fit_examples: 1,
         train_loss: Some(2.0),
         evaluate_workers: 1,
-        evaluate_examples: 1,
-        loss: Some(1.0 / round as f64),
-        accuracy: Some(0.5),
         digest,
     }
 }

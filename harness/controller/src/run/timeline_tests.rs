@@ -27,9 +27,6 @@ fn finished(epoch: Epoch, round: u64, round_ns: u64) -> NodeEvent {
         fit_examples: 1,
         train_loss: None,
         evaluate_workers: 3,
-        evaluate_examples: 1,
-        loss: None,
-        accuracy: None,
         digest: Digest::of(b""),
     })
 }

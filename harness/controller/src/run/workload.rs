@@ -21,6 +21,18 @@ pub trait Workload {
     /// If the run cannot continue.
     fn follow(&mut self, run: &mut Controller) -> impl Future<Output = anyhow::Result<Ending>>;
 
+    /// Does the work that must not disturb the nodes, which have exited. Returns the signal that has cut it short.
+    ///
+    /// # Errors
+    /// If that work fails.
+    fn afterwards(
+        &mut self,
+        _run: &mut Controller,
+        _ending: &Ending,
+    ) -> impl Future<Output = anyhow::Result<Option<Stop>>> {
+        async { Ok(None) }
+    }
+
     /// Builds the summary. Called while the nodes are still running.
     fn summary(&mut self, run: &Controller, ending: &Ending) -> Self::Summary;
 

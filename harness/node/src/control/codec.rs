@@ -285,6 +285,9 @@ mod tests {
             entry: Entry::Bootstraps,
             bootstrap: Default::default(),
             model: None,
+            spool: None,
+            sends_test_examples: false,
+            client_source: None,
         }));
         LineWriter::new(Vec::new()).send(&start).await.unwrap();
     }

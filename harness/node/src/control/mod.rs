@@ -22,10 +22,11 @@ use crate::board::Board;
 use crate::capture::Interval;
 use crate::flower_memory::FlowerMemory;
 use crate::meter;
+use crate::spool::Piece;
 
 /// Version of the control protocol. The controller and the nodes normally run the same binary, so the
 /// versions differ only if a remote host has an outdated copy.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 /// The request id in a status that a node sends without being asked.
 pub const UNASKED: u64 = 0;
@@ -57,13 +58,20 @@ pub enum FromNode {
     },
     /// The packet counts of about one second, from the node's packet capture.
     Capture(Box<Captured>),
-    /// The agent that supervises a remote node has sent the node a signal. If the signal was SIGKILL, no
-    /// further message follows.
+    /// The agent that supervises a remote node has sent the node a signal. If the signal was SIGKILL, only
+    /// pieces follow.
     Signalled {
         signal: Signal,
         /// When the signal was sent, on the remote host's CLOCK_MONOTONIC_RAW.
         at_ns: u64,
     },
+    /// A remote node has exited by itself, but its agent stays to send its spool. Only pieces follow.
+    Exited {
+        /// The node's exit code, or 128 plus the signal that killed it.
+        code: u8,
+    },
+    /// A part of a file for the controller's spool.
+    Piece(Piece),
     /// Hardware status of a remote host. Sent when the node starts, periodically, and after it exits.
     Board {
         board: Box<Board>,

@@ -21,6 +21,7 @@ use workloads::federated;
 use super::codec::{LineReader, LineWriter};
 use super::{Captured, FromNode, Impair, Lifecycle, NodeEvent, Start, Status, ToNode, UNASKED, VERSION};
 use crate::clock;
+use crate::spool::Piece;
 
 /// Capacity of the queue to the controller. When it is full, events are dropped and counted.
 pub const OUTBOX_MESSAGES: usize = 16_384;
@@ -91,6 +92,10 @@ impl Outbox {
 
     pub fn captured(&self, captured: Captured) {
         self.push(FromNode::Capture(Box::new(captured)));
+    }
+
+    pub(crate) fn piece(&self, piece: Piece) {
+        self.push(FromNode::Piece(piece));
     }
 
     fn push(&self, message: FromNode) {
@@ -312,6 +317,9 @@ mod tests {
             entry: Entry::Bootstraps,
             bootstrap: Default::default(),
             model: None,
+            spool: None,
+            sends_test_examples: false,
+            client_source: None,
         }))
     }
 

@@ -3,16 +3,20 @@
 use std::sync::{Arc, Once};
 
 use anyhow::Context as _;
-use replication::NodeId;
+use bytes::Bytes;
+use common::flower::default_python;
+use replication::Blob;
 use tokio::sync::mpsc;
 use workloads::federated::{
-    self, Config, EngineKind, Event, Learner, LocalLearner, Participant, SizedLearner, model,
+    self, Client, Clients, Config, EngineKind, Event, Learner, LocalLearner, Participant, PythonLearner,
+    SizedLearner, TestSet, model,
 };
 
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
 use crate::node::Node;
 use crate::simulation::Simulation;
+use crate::spool::{self, Spool};
 
 /// Runs until the job is over or the controller tells the node to finish.
 ///
@@ -33,31 +37,77 @@ pub(crate) async fn run(
     node.work(&start.plan, &outbox, commands, |_| {}, job).await
 }
 
-/// Returns the learner for this node's worker, and the `Ready` event that describes it.
-async fn learner_of(
-    job: &Config,
-    node: NodeId,
-    devices: &[NodeId],
-) -> anyhow::Result<(Arc<dyn Learner>, Event)> {
-    if job.engine == EngineKind::None {
-        let engine = "none".to_owned();
-        let ready = Event::Ready { train_examples: 0, test_examples: 0, synthetic: false, engine };
-        let learner = SizedLearner::new(job, node);
-        let learner = match Simulation::current() {
-            Some(simulation) => learner.simulated(simulation.models),
-            None => learner,
-        };
-        return Ok((Arc::new(learner), ready));
+/// What an engine provides to its node.
+struct Opened {
+    learner: Arc<dyn Learner>,
+    initial: Bytes,
+    ready: Event,
+}
+
+fn without_examples(engine: &str) -> Event {
+    Event::Ready { train_examples: 0, test_examples: 0, synthetic: false, engine: engine.into() }
+}
+
+fn open_sized(start: &Start, job: &Config) -> anyhow::Result<Opened> {
+    let mut learner = SizedLearner::new(job, start.entry.device(start.node));
+    let mut initial = None;
+    if let Some(simulation) = Simulation::current() {
+        initial = simulation.models.as_ref().map(|models| models.initial());
+        learner = learner.simulated(simulation.models);
     }
 
+    let initial = initial.map_or_else(|| SizedLearner::initial(job), Ok)?;
+    Ok(Opened { learner: Arc::new(learner), initial, ready: without_examples("none") })
+}
+
+async fn open_built_in(start: &Start, job: &Config) -> anyhow::Result<Opened> {
+    let device = start.entry.device(start.node);
     let learner = match Simulation::current() {
-        Some(_) => LocalLearner::simulated(job, node, devices)?,
-        None => LocalLearner::open(job, node, devices).await?,
+        Some(_) => LocalLearner::simulated(job, device, &start.plan.devices())?,
+        None => LocalLearner::open(job, device, &start.plan.devices()).await?,
     };
-    let (train_examples, test_examples) = learner.examples();
-    let synthetic = learner.is_synthetic();
-    let engine = learner.engine().to_owned();
-    Ok((Arc::new(learner), Event::Ready { train_examples, test_examples, synthetic, engine }))
+
+    let ready = Event::Ready {
+        train_examples: learner.examples(),
+        test_examples: job.test_examples_per_node.into(),
+        synthetic: learner.is_synthetic(),
+        engine: learner.engine().to_owned(),
+    };
+    Ok(Opened { learner: Arc::new(learner), initial: model::encode(model::initial(job.seed))?, ready })
+}
+
+async fn open_client(start: &Start, job: &Config, client: &Client) -> anyhow::Result<Opened> {
+    let device = start.entry.device(start.node);
+    let devices = start.plan.devices();
+    let partition = devices.iter().position(|other| *other == device).context("the node has no data")?;
+    let job = job.clone();
+    let open = move |interpreter| {
+        PythonLearner::open(&Clients::new(interpreter, &job, devices.len()), &job, device, partition)
+    };
+
+    let opened = if Simulation::current().is_some() {
+        let shared = schema::client::interpreter(client, start.plan.placement)?;
+        open(shared).map(|(learner, initial)| (learner.simulated(), initial))
+    } else {
+        let python = client.python.clone().unwrap_or_else(default_python);
+        let source = start.client_source.clone().context("the controller has sent no client")?;
+        let own = schema::client::start(&python, client, source, true)
+            .with_context(|| format!("cannot start {}; name another --python", python.display()))?;
+        tokio::task::spawn_blocking(move || open(Arc::new(own))).await?
+    };
+    let (learner, initial) = opened.context("its client failed")?;
+    Ok(Opened { learner: Arc::new(learner), initial, ready: without_examples("python") })
+}
+
+/// Sends this node's part of the test set, if the controller cannot read it and does not have it yet.
+async fn send_test_examples(start: &Start, job: &Config, outbox: &Outbox) -> anyhow::Result<()> {
+    let place = start.plan.initial_members().iter().position(|node| *node == start.node);
+    let Some(place) = place.filter(|_| start.sends_test_examples) else { return Ok(()) };
+
+    let job = job.clone();
+    let share = tokio::task::spawn_blocking(move || TestSet::share(&job, place)).await??;
+    spool::pieces(&spool::test_examples_name(start.node), &share).for_each(|piece| outbox.piece(piece));
+    Ok(())
 }
 
 async fn participant(
@@ -66,8 +116,20 @@ async fn participant(
     job: &Config,
     outbox: &Outbox,
 ) -> anyhow::Result<Participant> {
-    let (learner, ready) = learner_of(job, start.entry.device(start.node), &start.plan.devices()).await?;
+    let Opened { learner, initial, ready } = match &job.client {
+        Some(client) => open_client(start, job, client).await?,
+        None if job.engine == EngineKind::None => open_sized(start, job)?,
+        None => open_built_in(start, job).await?,
+    };
+    send_test_examples(start, job, outbox).await?;
     outbox.federated(ready);
+
+    let spool = start.spool.clone().map(Spool);
+    let models = move |model: &Blob| {
+        if let Some(Err(error)) = spool.as_ref().map(|spool| spool.put(model)) {
+            tracing::warn!("cannot keep a model for its evaluation: {error}");
+        }
+    };
     Ok(Participant {
         config: job.clone(),
         store: node.inner.store.clone(),
@@ -75,14 +137,9 @@ async fn participant(
         exchange: start.plan.exchange(),
         learner,
         score: node.score,
-        initial: match job.engine {
-            EngineKind::None => match Simulation::current().and_then(|simulation| simulation.models) {
-                Some(models) => models.initial(),
-                None => SizedLearner::initial(job)?,
-            },
-            EngineKind::Builtin | EngineKind::Torch => model::encode(model::initial(job.seed))?,
-        },
+        initial,
         events: events(node.clone(), outbox.clone()),
+        models: Arc::new(models),
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use schema::experiment::Metric;
 use schema::rows::Round;
 
 use super::series::Series;
@@ -60,12 +61,12 @@ impl<'a> Line<'a> {
         self.rounds.values().map(|samples| Point::mean(samples))
     }
 
-    fn data(&self) -> Vec<Datum> {
+    fn data(&self, mark: &str) -> Vec<Datum> {
         let mut data = Vec::new();
         for (round, samples) in &self.rounds {
             let Point { costs: [time_s, traffic_mb], accuracy_percent } = Point::mean(samples);
             let quantities = [
-                ("accuracy", "percent", accuracy_percent),
+                (&*format!("accuracy{mark}"), "percent", accuracy_percent),
                 ("time", "s", time_s),
                 ("traffic", "MB", traffic_mb),
             ];
@@ -87,22 +88,23 @@ pub(super) fn draw(comparison: &Comparison) -> Option<Figure> {
         return None;
     }
 
+    let mark = comparison.with_baseline().map(|cell| cell.data_mark(Metric::Accuracy)).max()?;
     let keys = Vec::from_iter(lines.iter().map(|line| line.series.style.key(&line.series.label)));
     let (legend, top) = legend(&keys, 0.0);
     let left = Area { x: 36.0, y: top + 28.0, w: 320.0, h: 210.0 };
     let right = Area { x: 430.0, ..left };
     Some(Figure {
         id: "learning".into(),
-        title: titled("Accuracy against time and traffic", comparison),
+        title: titled(&format!("Accuracy{mark} against time and traffic"), comparison),
         caption: String::new(),
         how: format!(
-            "Each dot is a round, evaluated on its workers' test examples. Means of {} per line. Rounds that a failure \
+            "Each dot is the model of a round. Means of {} per line. Rounds that a failure \
              has undone are not drawn, but their time and traffic count.",
             format_count(lines.iter().map(|line| line.series.trials.len()), "trial")
         ),
         height: left.bottom() + 40.0,
         body: html! { (legend) (panel(&lines, 0, left)) (panel(&lines, 1, right)) },
-        points: lines.iter().flat_map(Line::data).collect(),
+        points: lines.iter().flat_map(|line| line.data(mark)).collect(),
     })
 }
 

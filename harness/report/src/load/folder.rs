@@ -143,6 +143,12 @@ impl Folder {
             }
         }
 
+        // Version 0.1.0 recorded this only in each trial's own summary.
+        for Trial { row, .. } in trials.iter_mut().filter(|trial| trial.row.accuracy.is_some()) {
+            let summary = || read_json(&self.dir.join(format!("trials/{}", row.trial)), SUMMARY).ok();
+            row.synthetic_data = row.synthetic_data.or_else(|| summary()?["synthetic_data"].as_bool());
+        }
+
         self.distribute("rounds.csv", trials, |trial| &mut trial.rounds)?;
         self.distribute("checkpoints.csv", trials, |trial| &mut trial.checkpoints)?;
         self.distribute("failovers.csv", trials, |trial| &mut trial.failovers)?;

@@ -103,6 +103,8 @@ pub struct TrialRow {
     pub cpu_ns: Option<u64>,
     /// Final test accuracy, 0 to 1.
     pub accuracy: Option<f64>,
+    /// Whether that accuracy is on the built-in synthetic data.
+    pub synthetic_data: Option<bool>,
     /// The value of `--target-accuracy`.
     pub target_accuracy: Option<f64>,
     /// Time until the model had that accuracy; empty if it never had.
@@ -188,6 +190,7 @@ impl TrialRow {
             written_bytes: summary["written_bytes"].as_u64(),
             cpu_ns: summary["cpu_ns"].as_u64(),
             accuracy: summary["accuracy"].as_f64(),
+            synthetic_data: summary["synthetic_data"].as_bool(),
             to_target_ns: summary["to_target_ns"].as_u64(),
             to_target_bytes: summary["to_target_bytes"].as_u64(),
             model_digest: summary["model_digest"].as_str().map(String::from),

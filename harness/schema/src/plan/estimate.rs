@@ -4,7 +4,7 @@
 //! The constants were measured with a release build on two cores. They need not be accurate on other
 //! machines, because an experiment rescales its estimate by the measured duration of its finished trials.
 
-use workloads::federated::{Config, EngineKind};
+use workloads::federated::Config;
 
 use super::{PlacementKind, Plan, Trial};
 
@@ -21,9 +21,9 @@ const SIMULATED_NODE_ROUND_NS: u64 = 10_000_000;
 /// Time to train on one example (forward and backward pass) on one core.
 const EXAMPLE_NS: f64 = 140_000.0;
 
-/// Returns the estimated processor time of all workers in one round.
+/// Returns the estimated processor time of all workers in one round, or 0 if that is unknown.
 pub(super) fn training_ns(job: &Config, plan: &Plan) -> u64 {
-    if job.engine == EngineKind::None {
+    if !job.trains_built_in_model() {
         return 0;
     }
     let examples = f64::from(job.examples_per_node) * f64::from(job.training.local_epochs)

@@ -348,6 +348,12 @@ impl Plan {
         nodes
     }
 
+    /// Returns whether the job reads a dataset that only the remote hosts have.
+    #[must_use]
+    pub fn has_remote_data(&self) -> bool {
+        self.placement.is_remote() && self.job().is_some_and(|job| job.data.is_some())
+    }
+
     /// Returns the nodes that join later, in order.
     #[must_use]
     pub fn newcomers(&self) -> Vec<NodeId> {

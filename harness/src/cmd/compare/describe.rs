@@ -7,7 +7,6 @@ use schema::fault::{Fault, When, Who};
 use schema::link::LinkKind;
 use schema::plan::{Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::units::{NS_PER_MS, exact_ms, show_bytes, show_ns};
-use workloads::federated::EngineKind;
 
 use crate::cli::mean_detection_ns;
 
@@ -73,7 +72,9 @@ fn stateless(trial: &Trial) -> Option<String> {
 pub(super) fn job(trials: &[Trial], options: &Options) -> String {
     let plan = &trials[0].plan;
     let mut parts = vec![format!("{} {}", plan.initial_members, nodes(plan))];
-    for option in ["link", "topology", "app", "fraction-train", "data", "partition", "target-accuracy"] {
+    for option in
+        ["link", "topology", "app", "client", "fraction-train", "data", "partition", "target-accuracy"]
+    {
         parts.extend(options.get(option).map(|value| format!("{option} {}", show_value(value))));
     }
     if let Some(job) = plan.job() {
@@ -84,7 +85,7 @@ pub(super) fn job(trials: &[Trial], options: &Options) -> String {
             parts.push(format!("a model of {}", show_bytes(job.parameter_bytes)));
         }
     }
-    if matches!(&plan.workload, WorkloadPlan::Federated(job) if job.engine != EngineKind::None && job.data.is_none())
+    if matches!(&plan.workload, WorkloadPlan::Federated(job) if job.trains_built_in_model() && job.data.is_none())
     {
         parts.push("synthetic images".into());
     }

@@ -44,10 +44,14 @@ impl Curve {
         *slot = Some(accuracy);
     }
 
-    /// Returns a reported accuracy that is not from 0 to 1. The app's metric is then left out in all rounds.
-    pub(super) fn invalid_accuracy(&self) -> Option<f64> {
+    /// Returns an accuracy that is not from 0 to 1, of the app or in `rows`. The user's metric is then left out in all
+    /// rounds.
+    pub(super) fn invalid_accuracy(&self, rows: &[Round]) -> Option<f64> {
         let reported = self.evaluations.values().flat_map(|it| [it.of_clients, it.of_server]);
-        reported.flatten().find(|accuracy| !(0.0..=1.0).contains(accuracy))
+        reported
+            .chain(rows.iter().map(|row| row.accuracy))
+            .flatten()
+            .find(|accuracy| !(0.0..=1.0).contains(accuracy))
     }
 
     /// Returns whether `round` lacks an evaluation that the round before it had.
@@ -61,14 +65,14 @@ impl Curve {
     /// Fills in what was unknown when the `rows` of rounds.csv were written. `final_model` is `None`
     /// unless the job has completed with a checkpoint.
     pub(super) fn complete(&self, mut rows: Vec<Round>, final_model: Option<FinalModel>) -> Vec<Round> {
-        let is_valid = self.invalid_accuracy().is_none();
+        let is_valid = self.invalid_accuracy(&rows).is_none();
         let mut by_round = BTreeMap::<u64, Vec<&mut Round>>::new();
         for (index, row) in rows.iter_mut().enumerate() {
             row.job_ns = self.job_ns.get(index).copied().flatten();
             row.job_bytes = self.job_bytes.get(index).copied();
-            let evaluations =
-                self.evaluations.get(&row.round).filter(|_| is_valid).copied().unwrap_or_default();
-            row.accuracy = row.accuracy.or(evaluations.of_server).or(evaluations.of_clients);
+            let evaluations = self.evaluations.get(&row.round).copied().unwrap_or_default();
+            row.accuracy =
+                row.accuracy.or(evaluations.of_server).or(evaluations.of_clients).filter(|_| is_valid);
             row.counts = Some(false);
             by_round.entry(row.round).or_default().push(row);
         }
@@ -78,7 +82,7 @@ impl Curve {
                 (final_model.map(|model| model.kinship(row)), Reverse((row.epoch_counter, row.at_ns)))
             });
 
-            // A successor evaluates the round that it resumes from once more. The report of its training says more.
+            // A successor reports the round that it resumes from once more. The report of its training says more.
             let trained =
                 reports.iter().position(|row| row.digest == reports[0].digest && row.fit_workers.is_some());
             reports[trained.unwrap_or(0)].counts = Some(true);

@@ -2,6 +2,7 @@
 //! summarizes it.
 
 mod curve;
+mod evaluation;
 mod history;
 mod steps;
 
@@ -18,6 +19,7 @@ use replication::{CheckpointId, Digest, Epoch, NodeId, Phase};
 use schema::fault::Kind;
 use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
+use schema::rows::Round;
 use schema::units::{nanoseconds, show_ns};
 use stats::median;
 use tokio::sync::mpsc;
@@ -25,6 +27,7 @@ use tokio::time::Instant;
 use workloads::federated::{Config, EngineKind, Event};
 
 use self::curve::{Curve, FinalModel, discard_undone_rounds};
+use self::evaluation::Evaluation;
 use self::history::History;
 use self::steps::Steps;
 use super::nodes_of;
@@ -44,8 +47,11 @@ pub(super) async fn run(
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Summary> {
-    let run = nodes_of(setup, progress, stops).await?;
-    Box::pin(run::carry_out(run, Federated::new(job))).await
+    let clients = evaluation::checked_clients(&job, &setup.trial.plan)?;
+    let mut run = nodes_of(setup, progress, stops).await?;
+    let trains = job.engine != EngineKind::None;
+    let evaluation = trains.then(|| Evaluation::prepare(&mut run, clients)).transpose()?;
+    Box::pin(run::carry_out(run, Federated { evaluation, ..Federated::new(job) })).await
 }
 
 /// A job fails after this many failovers within one round. Each failover restarts the round, so without this
@@ -99,6 +105,8 @@ pub(crate) struct Federated {
     unsafe_ns: Vec<u64>,
     history: History,
     curve: Curve,
+    /// `None` if nothing is trained, or a Flower app evaluates its model itself.
+    evaluation: Option<Evaluation>,
     /// The digest of the model after each finished round.
     models: BTreeMap<u64, Digest>,
 }
@@ -133,6 +141,15 @@ impl Workload for Federated {
         }
     }
 
+    async fn afterwards(&mut self, run: &mut Controller, ending: &Ending) -> anyhow::Result<Option<Stop>> {
+        let Some(evaluation) = &mut self.evaluation else { return Ok(None) };
+        // SIGKILL may follow soon.
+        if *ending == Ending::Stopped(Stop::Terminate) {
+            evaluation.hurry();
+        }
+        evaluation.catch_up(run).await
+    }
+
     fn summary(&mut self, run: &Controller, ending: &Ending) -> Summary {
         let plan = &run.trial.plan;
         let cluster = &run.cluster;
@@ -164,7 +181,6 @@ impl Workload for Federated {
             leadership_transfer_ns_median: median(&leadership_transfers),
             crash_failovers: crash_failovers.len() as u64,
             crash_failover_ns_median: median(&crash_failovers),
-            synthetic_data: self.job.data.is_none() && self.job.engine != EngineKind::None,
             job_ns: completion.and_then(|completion| self.job_ns_at(completion.at)),
             repeated_ns: run.failovers.repeated_ns(),
             retrained_ns: run.failovers.retrained_ns(),
@@ -232,6 +248,7 @@ impl Federated {
             unsafe_ns: Vec::new(),
             history: History::default(),
             curve: Curve::default(),
+            evaluation: None,
             models: BTreeMap::new(),
         }
     }
@@ -250,7 +267,17 @@ impl Federated {
     /// Completes rounds.csv, and adds to `summary` what the model has learned.
     fn write_curve(&mut self, run: &Controller, summary: &mut Summary) -> anyhow::Result<()> {
         self.curve.record_traffic(|_| true, || totals(run).all_bytes());
-        let mut rows = self.curve.complete(run.recorder.round_rows.clone(), self.final_model);
+        let mut rows = run.recorder.round_rows.clone();
+        if let Some(evaluation) = &self.evaluation {
+            rows.iter_mut().for_each(|row| evaluation.fill_in(row));
+        }
+        summary.synthetic_data = match &run.trial.plan.workload {
+            WorkloadPlan::Flower(flower) => flower.app.is_built_in(),
+            _ => self.evaluation.as_ref().is_some_and(Evaluation::is_synthetic),
+        };
+
+        let invalid_accuracy = self.curve.invalid_accuracy(&rows);
+        let mut rows = self.curve.complete(rows, self.final_model);
         if self.completed.is_none() {
             discard_undone_rounds(&mut rows);
         }
@@ -264,18 +291,22 @@ impl Federated {
             summary.accuracy = last.accuracy;
             summary.model_digest = (self.job.engine != EngineKind::None).then(|| last.digest.clone());
         }
-        // A resumed run does not know what the earlier rounds have cost.
+        // A resumed run does not know what the earlier rounds have cost. A model that was lost before its
+        // evaluation may have been the first to reach the target.
+        let is_unknown = |row: &Round| self.evaluation.is_some() && row.accuracy.is_none();
         if let Some(target) = self.job.target_accuracy
             && summary.rounds_before == 0
-            && let Some(first) =
-                counting.filter(|row| row.accuracy >= Some(target)).min_by_key(|row| row.round)
+            && let Some(first) = counting
+                .filter(|row| row.accuracy >= Some(target) || is_unknown(row))
+                .min_by_key(|row| row.round)
+            && !is_unknown(first)
         {
             summary.to_target_ns = first.job_ns;
             summary.to_target_bytes = first.job_bytes;
         }
-        if let Some(value) = self.curve.invalid_accuracy() {
+        if let Some(value) = invalid_accuracy {
             run.progress.warn(&format!(
-                "the app's accuracy of {value} is left out; report a share from 0 to 1, or choose another --metric"
+                "the accuracy of {value} is left out; report a share from 0 to 1, or choose another --metric"
             ));
         } else if let WorkloadPlan::Flower(flower) = &run.trial.plan.workload
             && let Some(metric) = flower.metric.as_ref().filter(|_| summary.accuracy.is_none())
@@ -406,6 +437,9 @@ impl Federated {
                 self.curve.finished(self.job_ns_at(Instant::now()), run.requests.last_id());
                 if self.before_fault.is_none() {
                     self.awaited_totals = Some((run.requests.last_id(), run.cluster.puts.len() as u64));
+                }
+                if let Some(evaluation) = &mut self.evaluation {
+                    evaluation.finished(run, *round, *digest)?;
                 }
             }
             NodeEvent::Federated(Event::Serving { .. }) => self.aggregators += 1,

@@ -164,9 +164,6 @@ impl Reporter {
                     fit_examples: 0,
                     train_loss: None,
                     evaluate_workers: 0,
-                    evaluate_examples: 0,
-                    loss: None,
-                    accuracy: None,
                     digest,
                 });
                 if id.round == self.rounds {

@@ -1,11 +1,15 @@
 //! The options of the federated workload.
 
+use std::path::Path;
+
 use support::options::{
     OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse, parse_word, word,
 };
-use workloads::federated::{Config, EngineKind, Profile};
+use workloads::federated::{Client, Clients, Config, EngineKind, Profile};
 
+use crate::client;
 use crate::exit::Usage;
+use crate::plan::workload::federated::check_client;
 use crate::plan::{PlacementKind, workers_of};
 use crate::units::{Bare, MAX_DURATION, NS_PER_MS, parse_bytes, parse_ns};
 
@@ -13,7 +17,8 @@ use crate::units::{Bare, MAX_DURATION, NS_PER_MS, parse_bytes, parse_ns};
 const SLOWEST_BYTES_PER_MS: u64 = 1000;
 
 /// The options that matter only if the model is really trained.
-pub const TRAINING_OPTIONS: [&str; 9] = [
+pub const TRAINING_OPTIONS: [&str; 10] = [
+    "client",
     "data",
     "examples-per-node",
     "test-examples-per-node",
@@ -38,11 +43,39 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         },
         OptionSpec {
             name: "engine",
-            syntax: Syntax::OneOf(&["builtin", "torch", "none"]),
+            syntax: Syntax::OneOf(&["builtin", "torch", "python", "none"]),
             about: "What trains the model. torch needs --features torch; none sends random updates [default: builtin; \
-                    none in a plain simulation]",
+                    python with --client; none in a plain simulation]",
             set: |job, text| parse_word(text).map(|value| job.engine = value),
             get: |job| one(word(job.engine)),
+        },
+        OptionSpec {
+            name: "client",
+            syntax: Syntax::Value("FILE"),
+            about: "Train your own model on your own data: a Python file whose make_client(partition, partitions, seed) \
+                    returns a client like Flower's NumPyClient",
+            set: |job, text| parse(text).map(|file| job.client.get_or_insert_default().file = file),
+            get: |job| optional(job.client.as_ref().map(|client| client.file.display())),
+        },
+        OptionSpec {
+            name: "python",
+            syntax: Syntax::Value("PROGRAM"),
+            about: "Python interpreter for --client, with NumPy [default: python3, or that of the virtual environment \
+                    of `harness`]",
+            set: |job, text| {
+                parse(text).map(|python| job.client.get_or_insert_default().python = Some(python))
+            },
+            get: |job| {
+                optional(job.client.as_ref().and_then(|client| Some(client.python.as_ref()?.display())))
+            },
+        },
+        OptionSpec {
+            name: "metric",
+            syntax: Syntax::Value("NAME"),
+            about: "The client's evaluation metric to report as its accuracy, a share from 0 to 1 [default: the first \
+                    with acc in its name]",
+            set: |job, text| parse(text).map(|name| job.client.get_or_insert_default().metric = Some(name)),
+            get: |job| optional(job.client.as_ref().and_then(|client| client.metric.as_ref())),
         },
         OptionSpec {
             name: "parameter-bytes",
@@ -149,7 +182,7 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         OptionSpec {
             name: "test-examples-per-node",
             syntax: Syntax::Value("N"),
-            about: "Test examples of each worker",
+            about: "Size of the test set, divided by --nodes",
             set: |job, text| parse(text).map(|value| job.test_examples_per_node = value),
             get: |job| one(job.test_examples_per_node),
         },
@@ -198,11 +231,26 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
     ],
 };
 
-/// Returns the job that the `given` options describe for `nodes` nodes.
+/// What a client's `make_client` is called with, and where its relative paths start.
+#[derive(Debug, Clone, Copy)]
+pub struct ClientContext<'a> {
+    pub folder: &'a Path,
+    /// The number of nodes, including those that join later.
+    pub partitions: u64,
+    pub seed: u64,
+}
+
+/// Returns the job that the `given` options describe for `nodes` nodes. Runs its client, if it has one, because
+/// several defaults depend on the size of the model.
 ///
 /// # Errors
-/// A value cannot be parsed, or would have no effect.
-pub fn settings(given: &OptionValues, nodes: u64, placement: PlacementKind) -> Result<Config, Usage> {
+/// A value cannot be parsed or would have no effect, or the client fails.
+pub fn settings(
+    given: &OptionValues,
+    nodes: u64,
+    placement: PlacementKind,
+    context: ClientContext,
+) -> Result<Config, Usage> {
     let mut job = OPTIONS.parse(given)?;
     job.aggregator_trains &= !matches!(job.profile, Profile::Paper | Profile::Prototype);
     let workers = workers_of(nodes, job.aggregator_trains);
@@ -211,9 +259,27 @@ pub fn settings(given: &OptionValues, nodes: u64, placement: PlacementKind) -> R
     if !given.contains("engine") && placement == PlacementKind::Simulated && !asks_for_training {
         job.engine = EngineKind::None;
     }
-    if job.engine == EngineKind::None {
-        check_untrained(&job)?;
+    if !given.contains("client") {
+        check_without_client(given)?;
+    } else if !given.contains("engine") {
+        job.engine = EngineKind::Python;
     }
+    check_client(&job)?;
+    if !job.trains_built_in_model() {
+        check_unused(&job)?;
+    }
+
+    if let Some(client) = &mut job.client {
+        resolve_paths(client, context.folder);
+    }
+    if let Some(client) = job.client.as_ref().filter(|_| !given.contains("parameter-bytes")) {
+        let seeded = Config { seed: context.seed, ..job.clone() };
+        let clients =
+            Clients::new(client::interpreter(client, placement)?, &seeded, context.partitions as usize);
+        job.parameter_bytes =
+            clients.initial().map_err(|error| client::refusal(client, &error))?.len() as u64;
+    }
+
     if !given.contains("min-fit-clients") {
         job.min_fit_clients = job.sample_size(workers as usize).div_ceil(2) as u32;
     }
@@ -226,14 +292,39 @@ pub fn settings(given: &OptionValues, nodes: u64, placement: PlacementKind) -> R
     Ok(job)
 }
 
-/// Default values pass, because the command that repeats a run has every option.
-fn check_untrained(job: &Config) -> Result<(), Usage> {
+fn check_without_client(given: &OptionValues) -> Result<(), Usage> {
+    let Some((name, value)) =
+        ["python", "metric"].into_iter().find_map(|name| Some((name, given.get(name)?)))
+    else {
+        return Ok(());
+    };
+    let remedy = "add --client or --workload flower, or leave it out";
+    Err(Usage::option(&format!("--{name}"), value, "nothing runs Python", remedy))
+}
+
+fn resolve_paths(client: &mut Client, folder: &Path) {
+    client.file = folder.join(&client.file);
+    // Each host looks up a bare name such as `python3` on its own PATH.
+    if let Some(python) = client.python.as_mut().filter(|python| python.components().count() > 1) {
+        *python = folder.join(&*python);
+    }
+}
+
+/// Refuses the options of the built-in model. Default values pass, because the command that repeats a run has every
+/// option.
+fn check_unused(job: &Config) -> Result<(), Usage> {
+    let has_client = job.client.is_some();
+    let is_used = |name| has_client && ["client", "target-accuracy"].contains(&name);
     let defaults = OPTIONS.print(&Config::default());
     let mut changed = OPTIONS.print(job).into_iter().filter(|argument| !defaults.contains(argument));
-    let Some((name, value)) = changed.find(|(name, _)| TRAINING_OPTIONS.contains(name)) else {
+    let Some((name, value)) = changed.find(|(name, _)| TRAINING_OPTIONS.contains(name) && !is_used(*name))
+    else {
         return Ok(());
     };
 
-    let remedy = "leave it out, or choose another engine";
-    Err(Usage::option(&format!("--{name}"), value.unwrap_or_default(), "not used with --engine none", remedy))
+    let (problem, remedy) = match has_client {
+        true => ("not used with --client", "leave it out, and set that in the client's file"),
+        false => ("not used with --engine none", "leave it out, or choose another engine"),
+    };
+    Err(Usage::option(&format!("--{name}"), value.unwrap_or_default(), problem, remedy))
 }

@@ -2,6 +2,7 @@
 
 use replication::checkpoint::MAX_PARAMETER_BYTES;
 use replication::config::Payload;
+use support::options::word;
 use workloads::federated::model::ENCODED_BYTES;
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile};
 
@@ -35,7 +36,8 @@ impl WorkloadSettings for Config {
 
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         check_size(self, &trial.plan)?;
-        if self.engine != EngineKind::None {
+        check_client(self)?;
+        if self.trains_built_in_model() {
             check_data(self, &trial.plan)?;
             check_training(self)?;
         }
@@ -90,13 +92,13 @@ impl WorkloadSettings for Config {
 }
 
 /// Checks that the configured parameter size equals the size of the model. With `--engine none`, any size is
-/// allowed.
+/// allowed. That of a client's model is checked when the run starts.
 fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
     let bytes = job.parameter_bytes;
     let refuse = |problem: &dyn std::fmt::Display, remedy: &str| {
         Err(Usage::option("--parameter-bytes", bytes, problem, remedy))
     };
-    if job.engine != EngineKind::None {
+    if job.trains_built_in_model() {
         if bytes != ENCODED_BYTES as u64 {
             let problem = format!("the trained model has {ENCODED_BYTES} bytes");
             return refuse(&problem, "leave it out, or use --engine none");
@@ -114,6 +116,16 @@ fn check_size(job: &Config, plan: &Plan) -> Result<(), Usage> {
         return refuse(&problem, remedy);
     }
     Ok(())
+}
+
+/// Checks that the engine and the client go together.
+pub(crate) fn check_client(job: &Config) -> Result<(), Usage> {
+    let refuse = |problem, remedy| Err(Usage::option("--engine", word(job.engine), problem, remedy));
+    match (&job.client, job.engine == EngineKind::Python) {
+        (None, true) => refuse("it needs your code", "name its file with --client"),
+        (Some(_), false) => refuse("it cannot run a --client", "leave one of them out"),
+        (None, false) | (Some(_), true) => Ok(()),
+    }
 }
 
 /// Checks that `--fit-time` fits the nodes, and that the round deadline can be met.
