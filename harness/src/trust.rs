@@ -8,7 +8,7 @@ use controller::store::disk::STORE;
 use controller::store::resume::Earlier;
 use replication::backend::Backend;
 use schema::exit::Usage;
-use schema::experiment::{Definition, values_of};
+use schema::experiment::{Definition, Options, values_of};
 use schema::fault::replay;
 use schema::link::{self, Topology};
 use schema::plan::{Durability, Trial};
@@ -82,7 +82,8 @@ impl References {
         let mut references = Self::default();
         for (option, values) in definition.cells().iter().flat_map(|cell| &cell.options) {
             for value in values_of(values) {
-                if !known.contains(option) || leads_outside(option, &value, folder) {
+                let is_known = known.contains(option) || link::is_key(option);
+                if !is_known || leads_outside(option, &value, folder) {
                     references.add(option, &value);
                 }
             }
@@ -122,12 +123,25 @@ impl References {
     }
 }
 
+/// Returns whether `options` can be turned into a plan without reading a file or starting a program.
+pub(crate) fn plans_without_reading(options: &Options) -> bool {
+    let is_inert = |option: &str, value: &str| match option {
+        "backend" => !value.starts_with(external::PREFIX),
+        // Only a run uses these.
+        "app" | "data" | "python" | "run-config" | "workload" => true,
+        _ => !leads_outside(option, value, Path::new("")),
+    };
+    options.iter().all(|(option, values)| values_of(values).iter().all(|value| is_inert(option, value)))
+}
+
 fn leads_outside(option: &str, value: &str, folder: &Path) -> bool {
     match option {
         "availability" => value != replay::BUILT_IN,
         "backend" => Backend::named(value).is_none(),
         // The settings of a link are TOML, in which a key may have escapes.
         "link" => link::is_file(value, folder) || value.contains("trace") || value.contains(['/', '\\']),
+        // A key's value becomes part of the link, where a comma or a line break starts another key.
+        _ if link::is_key(option) => option.contains("trace") || value.contains([',', '\n', '\\']),
         "run-config" => is_config_file(value),
         "topology" => Topology::is_path(value),
         // It starts Python.

@@ -398,6 +398,23 @@ fn short_help_fits_in_45_lines_of_80_columns() {
 }
 
 #[test]
+fn short_help_has_about_twenty_options_and_long_help_all() {
+    let options = |flag: &str| -> Vec<String> {
+        let help = harness(Path::new("."), &["run", flag]).out;
+        let names = help.lines().filter_map(|line| line.strip_prefix("      --")?.split(' ').next());
+        names.map(String::from).collect()
+    };
+    let short = options("-h");
+    assert!((18..=22).contains(&short.len()), "{short:?}");
+
+    let long = options("--help");
+    let trial = harness::cli::RunArgs::from_arguments(&[], Path::new("")).unwrap().to_trial(1).unwrap();
+    for option in short.iter().map(String::as_str).chain(trial.options().iter().map(|(name, _)| *name)) {
+        assert!(long.iter().any(|listed| listed == option), "{option}");
+    }
+}
+
+#[test]
 fn completions_are_printed_for_every_shell() {
     let dir = tempfile::tempdir().unwrap();
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {

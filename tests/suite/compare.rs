@@ -53,7 +53,7 @@ impl Compared {
 fn the_default_stores_take_turns_on_real_processes_and_lose_their_aggregator() {
     let dir = tempfile::tempdir().unwrap();
     let compared = Compared::run(dir.path(), &format!("--repetitions 2 --network {}", network()));
-    compared.assert_says("Equal settings: in memory, reuse of the training's copies");
+    compared.assert_says("`--durability memory`");
     compared.assert_says("chitchat does not promise to keep checkpoints in a network partition");
     compared.assert_says("cannot tell raft and gossip apart");
     compared.assert_says("decide no rank with fewer than 3 repetitions");
@@ -106,6 +106,12 @@ fn an_option_of_the_data_makes_the_stores_train() {
     compared.assert_says("synthetic images");
     assert!(compared.value("raft", "time to target") >= 2e9);
     assert!(compared.results.join("report/figures/compare-learning.svg").exists());
+
+    compared.assert_says("raft, no faults -");
+    assert!(compared.value("raft, no faults", "accuracy") > 0.0);
+    for row in compared.trials() {
+        assert_eq!(row["faults_injected"] == "0", row["store"] == "raft, no faults", "{row:?}");
+    }
 }
 
 #[test]
@@ -121,7 +127,7 @@ fn a_job_without_checkpoints_does_not_win_by_its_traffic() {
     let dir = tempfile::tempdir().unwrap();
     let job = format!("{SMALL} --fraction-train 0.4 --fault kill@worker,round:2");
     let compared = Compared::run(dir.path(), &format!("raft 'raft --stateless' {job}"));
-    compared.assert_says("Not equal: no checkpoints (raft --stateless).");
+    compared.assert_says("`--stateless` is off for raft, but on for raft --stateless.");
     compared.assert_says("raft 1 3/3");
 }
 
@@ -164,8 +170,8 @@ fn reuse_is_matched_and_a_difference_that_was_asked_for_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let inline = "raft --payload inline --durability disk";
     let compared = Compared::run(dir.path(), &format!("raft '{inline}' etcd {SMALL} --parameter-bytes 40kB"));
-    compared.assert_says("Equal settings: no reuse");
-    compared.assert_says(&format!("Not equal: in memory (raft); on disk ({inline})."));
+    compared.assert_says("`--no-reuse`, ");
+    compared.assert_says(&format!("`--durability` is memory for raft, but disk for {inline}."));
     compared.assert_says("Left out etcd: --backend etcd: a real system cannot be simulated");
 
     let ratio = compared.value(inline, "store traffic") / compared.value("raft", "store traffic");
@@ -177,9 +183,8 @@ fn reuse_is_matched_and_a_difference_that_was_asked_for_is_named() {
 fn raft_sends_about_as_much_as_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let compared = Compared::run(dir.path(), "raft etcd --nodes 3 --repetitions 1 --parameter-bytes 1MB");
-    compared.assert_says(
-        "Equal settings: on disk, no reuse of the training's copies, compression off, detection",
-    );
+    compared.assert_says("`--durability disk`");
+    compared.assert_says("`--no-reuse`, ");
 
     let ratio = compared.value("etcd", "store traffic") / compared.value("raft", "store traffic");
     assert!((0.5..2.0).contains(&ratio), "{ratio}");
@@ -258,12 +263,72 @@ fn an_impossible_comparison_starts_nothing() {
         ("compare --backend raft", "as in `compare raft gossip`"),
         ("compare --workload kv", "needs a training job"),
         ("compare --nodes 4 --survive 3", "--survive"),
+        ("compare --vary nodes", "--vary nodes: expected OPTION=VALUE"),
+        ("compare --vary node=5,6", "did you mean nodes?"),
+        ("compare --vary nodes=5,5", "already named"),
+        ("compare --vary nodes=5,1", "--nodes 1: "),
+        ("compare --vary delay_ms=5,far", "delay_ms=far"),
+        ("compare --vary seed=1,2", "seed: not allowed"),
+        ("compare --vary backend=raft,gossip", "backends are compared anyway"),
+        ("compare --nodes 5 --vary nodes=5,6", "another argument sets --nodes too"),
+        ("compare 'raft --heartbeat 90' gossip --vary heartbeat=50,60", "sets --heartbeat too"),
         ("run --backend ideal", "can only be simulated"),
     ] {
         let words = shell::words(arguments).unwrap();
         let error = refused_in_a_line(&words.iter().map(String::as_str).collect::<Vec<_>>());
         assert!(error.contains(expected), "{arguments}: {error}");
     }
+}
+
+#[test]
+fn a_list_of_values_points_to_the_scan() {
+    let dir = tempfile::tempdir().unwrap();
+    let printed = harness(dir.path(), &["compare", "--nodes", "5,10"]);
+    assert!(printed.code == 2 && printed.err.contains("use --vary nodes=5,10"), "{}", printed.err);
+}
+
+#[test]
+fn a_scan_of_an_option_and_a_link_key_gives_numeric_columns_and_curves() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = "--simulate --rounds 2 --fit-time 1s --parameter-bytes 20kB --repetitions 2 --link wifi-pi3";
+    let compared =
+        Compared::run(dir.path(), &format!("raft gossip {job} --vary nodes=5,3,4 --vary delay_ms=1,40"));
+    compared.assert_says("With delay_ms 40: There is no clear winner at any point from nodes 3 to 5.");
+    // Three nodes get a lower --min-fit-clients than the others, or they could not outlive the kill.
+    assert!(compared.trials().iter().all(|row| row["outcome"] == "completed"), "{}", compared.text);
+    assert!(compared.trials().iter().all(|row| row["link_kind"] != "medium"), "the profile is the base");
+
+    let summary = rows(&compared.results.join("report/summary.csv"));
+    let put_ns = |nodes: &str, delay_ms: &str| -> f64 {
+        let mut puts = summary.iter().filter(|row| row["series"] == "raft" && row["quantity"] == "put time");
+        puts.find(|row| row["at_nodes"] == nodes && row["at_delay_ms"] == delay_ms).unwrap()["value"]
+            .parse()
+            .unwrap()
+    };
+    assert!(put_ns("4", "1") < 80e6 && put_ns("4", "40") > 80e6);
+
+    for figure in ["sweep", "sweep2"] {
+        let svg = fs::read_to_string(compared.results.join(format!("report/figures/compare-{figure}.svg")))
+            .unwrap();
+        assert!(svg.contains("<polyline") && svg.contains("whisker") && !svg.contains("NaN"), "{svg}");
+    }
+}
+
+#[test]
+fn a_backends_own_option_is_scanned_only_for_that_backend() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = "--simulate --nodes 7 --rounds 2 --fit-time 1s --parameter-bytes 1kB --repetitions 1";
+    let compared = Compared::run(dir.path(), &format!("raft raft-subset {job} --vary voters=3,5"));
+
+    let trials = compared.trials();
+    let tolerated = |store: &str| -> BTreeSet<&str> {
+        trials
+            .iter()
+            .filter(|row| row["store"] == store)
+            .map(|row| row["tolerated_losses"].as_str())
+            .collect()
+    };
+    assert_eq!((tolerated("raft"), tolerated("raft-subset")), (["3"].into(), ["1", "2"].into()));
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod durability;
 mod elections;
 mod experiment;
 mod external;
+mod fairness;
 mod faults;
 mod federated;
 mod foreign;

@@ -183,7 +183,7 @@ fn single_runs_are_compared_by_job_with_a_warning_if_that_is_unfair() {
     let files = report(dir.path(), "out", &[dir.path().join("runs").to_str().unwrap()]);
     let markdown =
         String::from_utf8(["report.md", "details.md"].map(|page| files[page].clone()).concat()).unwrap();
-    for part in ["| gossip | raft |", "| Runs: nodes 4 |", "`--payload`: gossip digest, raft inline."] {
+    for part in ["| gossip | raft |", "nodes 4", "`--payload` is digest for gossip, but inline for raft"] {
         assert!(markdown.contains(part), "{part} in {markdown}");
     }
 }
@@ -320,7 +320,7 @@ fn tables_are_spliced_between_the_markers_of_a_document() {
             spliced.starts_with("# Title\n\n<!-- harness report /") && spliced.ends_with("-->\n\nMore.\n"),
             "{spliced}"
         );
-        assert_eq!(spliced.matches("(out/figures/traffic-put-time.svg)").count(), 1, "{spliced}");
+        assert_eq!(spliced.matches("(out/figures/traffic-sweep.svg)").count(), 1, "{spliced}");
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{CLAIM_INTERVAL, JobName, Jobs, LeaseClaim, LeaseState, Request, Standby, Terms};
-use crate::lock;
 
 /// How long a host waits for the leader to answer a report of lease claims before it sends the next report.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +32,7 @@ impl Jobs {
         loop {
             let current = *epochs.borrow_and_update();
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
-                *lock(&self.followed) = Some(epoch);
+                *self.followed.lock() = Some(epoch);
             }
 
             // `as_leader` is called for its side effects. If this node has just become the leader, the call
@@ -41,7 +40,7 @@ impl Jobs {
             // leader, the call drops its leader state and so frees the blobs that were pinned there.
             let _ = self.as_leader();
 
-            let takes_new = lock(&self.fitness).is_fit(Instant::now());
+            let takes_new = self.fitness.lock().is_fit(Instant::now());
             let report = self.claims.report(takes_new);
             let mut is_idle = false;
             let has_claims = !report.claims.is_empty() || !self.claims.is_empty();

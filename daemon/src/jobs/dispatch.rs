@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::leader::Leader;
 use super::{JobStatus, Jobs, REQUEST_TAG, Request, copies};
 use crate::rpc::{self, Reply, reply};
-use crate::{Error, lock};
+use crate::Error;
 
 impl Jobs {
     async fn answer(&self, from: NodeId, request: Request) -> Reply {
@@ -45,7 +45,7 @@ impl Jobs {
                 reply(Box::pin(leader()?.restore_identity(&job, identity)).await?)
             }
             Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
-            Request::Lagging(claims) => reply(lock(&self.lagging).record(from, claims, Instant::now())),
+            Request::Lagging(claims) => reply(self.lagging.lock().record(from, claims, Instant::now())),
             Request::Release { job, token, release } => {
                 leader()?.release(from, &job, token, release).await?;
                 self.released.notify_one();
@@ -70,7 +70,7 @@ impl Jobs {
             Request::SetInputs { job, token, inputs } => {
                 reply(Box::pin(leader()?.set_inputs(from, &job, token, inputs)).await?)
             }
-            Request::Standing => reply(&*lock(&self.standing)),
+            Request::Standing => reply(&*self.standing.lock()),
             Request::History { job } => reply(leader()?.history(&job).await?),
             Request::Machines { job } => reply(self.own_machines(&job)),
         }

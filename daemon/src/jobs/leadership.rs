@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::expiry::{Expiry, Predecessor};
 use super::leader::Leader;
 use super::{Jobs, Request};
-use crate::{Error, lock};
+use crate::Error;
 
 /// How long [`Jobs::lead`] tries to make this node the leader before it gives up.
 pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +29,7 @@ impl Jobs {
     pub fn leader(&self) -> Option<Epoch> {
         let current = *self.store().aggregator().borrow();
         current.filter(|epoch| {
-            epoch.node != self.node.id() || (self.reaches_quorum() && !lock(&self.fitness).is_replaced())
+            epoch.node != self.node.id() || (self.reaches_quorum() && !self.fitness.lock().is_replaced())
         })
     }
 
@@ -56,11 +56,11 @@ impl Jobs {
     }
 
     pub(super) fn as_leader(&self) -> Result<Arc<Leader>, Error> {
-        let mut leader = lock(&self.leader);
+        let mut leader = self.leader.lock();
         let epoch = self.own_epoch().inspect_err(|_| *leader = None)?;
         leader.take_if(|leader| leader.epoch != epoch);
         let new = || {
-            let predecessor = lock(&self.followed).map(|followed| Predecessor {
+            let predecessor = self.followed.lock().map(|followed| Predecessor {
                 node: followed.node,
                 suspected_since: self.node.suspected_since(followed),
             });

@@ -1,12 +1,14 @@
 //! Groups the trials of an experiment by setting, point and store. Tables and figures see trials only through
 //! these groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use schema::experiment::{Metric, Point, Setting, Store, TrialOutcome, TrialRow};
+use schema::experiment::{Metric, Point, Setting, Store, TrialOutcome, TrialRow, show_value};
 use schema::link::LinkKind;
+use schema::plan::Resolved;
 use stats::Interval;
 
+use crate::axis::Axis;
 use crate::metric::{Unit, describe, measure};
 use crate::study::{Experiment, Trial};
 
@@ -18,15 +20,19 @@ pub(crate) const MISS_MARK: &str = " †";
 pub(crate) struct Sweep<'a> {
     pub(crate) setting: &'a Setting,
     pub(crate) comparisons: Vec<Comparison<'a>>,
+    /// The scanned options whose values are numbers.
+    pub(crate) axes: Vec<Axis>,
 }
 
 /// The results of all stores at one point.
 #[derive(Debug)]
 pub(crate) struct Comparison<'a> {
     pub(crate) point: Point,
-    /// The stores that have trials here, except the baseline.
+    /// The stores that have trials here and are compared.
     pub(crate) cells: Vec<Cell<'a>>,
     pub(crate) baseline: Option<Cell<'a>>,
+    /// The stores that ran without the faults.
+    pub(crate) fault_free: Vec<Cell<'a>>,
     /// Whether it was simulated on a kind of link that is not [confirmed](Experiment::confirmed_links). No
     /// conclusion may rest on such a point.
     pub(crate) is_unconfirmed: bool,
@@ -38,6 +44,9 @@ pub(crate) struct Cell<'a> {
     pub(crate) store: &'a str,
     /// Never empty.
     pub(crate) trials: Vec<&'a Trial>,
+    pub(crate) resolved: Option<&'a Resolved>,
+    /// The place of its point on each axis of the sweep, by the name of the axis's column.
+    pub(crate) coordinates: BTreeMap<String, f64>,
     /// Whether traffic may be missing in this experiment, so that it must not decide a rank.
     pub(crate) partial_traffic: bool,
     /// The baseline's finished trials at the same point, by seed.
@@ -48,7 +57,15 @@ impl<'a> Sweep<'a> {
     pub(crate) fn new(experiment: &'a Experiment, setting: &'a Setting) -> Self {
         let comparisons =
             setting.all_points().into_iter().map(|point| Comparison::new(experiment, setting, point));
-        Self { setting, comparisons: comparisons.collect() }
+        let mut comparisons = Vec::from_iter(comparisons);
+        let axes = axes(setting, &comparisons);
+
+        for (index, Comparison { cells, fault_free, .. }) in comparisons.iter_mut().enumerate() {
+            for cell in cells.iter_mut().chain(fault_free) {
+                cell.coordinates = axes.iter().map(|axis| (axis.column(), axis.values[index])).collect();
+            }
+        }
+        Self { setting, comparisons, axes }
     }
 
     /// Returns the settings of `experiment` that have results.
@@ -58,7 +75,7 @@ impl<'a> Sweep<'a> {
     }
 
     pub(crate) fn cells(&self) -> impl Iterator<Item = &Cell<'a>> {
-        self.comparisons.iter().flat_map(|comparison| &comparison.cells)
+        self.comparisons.iter().flat_map(Comparison::shown)
     }
 
     /// Returns the names of the stores that have results at any point.
@@ -71,6 +88,22 @@ impl<'a> Sweep<'a> {
         }
         stores
     }
+}
+
+fn axes(setting: &Setting, comparisons: &[Comparison]) -> Vec<Axis> {
+    let options = BTreeSet::from_iter(comparisons.iter().flat_map(|it| it.point.options.keys()));
+    let axis = |option: &String| {
+        let written = comparisons.iter().map(|it| it.point.options.get(option).map(show_value));
+        let resolved = comparisons
+            .iter()
+            .map(|it| it.cells.iter().find_map(|cell| cell.resolved?.get(option).map(String::from)));
+        let axis = Axis::of(option, written.collect(), resolved.collect())?;
+
+        // The author of named points has also named what they vary.
+        let is_named = setting.scans.is_empty() && !setting.vary.contains_key(option);
+        Some(if is_named { Axis { name: setting.name.to_lowercase(), ..axis } } else { axis })
+    };
+    options.into_iter().filter(|option| setting.is_scanned(option)).filter_map(axis).collect()
 }
 
 impl<'a> Comparison<'a> {
@@ -87,20 +120,28 @@ impl<'a> Comparison<'a> {
             experiment.definition.baseline().into_iter().flat_map(trials_of).map(|trial| &trial.row);
         let baselines: BTreeMap<_, _> =
             baselines.filter(|row| row.is_completed()).map(|row| (row.seed, row)).collect();
+        let resolved =
+            experiment.resolved.iter().filter(|it| it.setting == setting.name && it.point == point.name);
+        let resolved = Vec::from_iter(resolved);
         let cell_of = |store: &'a Store| {
             let cell = Cell {
                 store: &store.name,
                 trials: trials_of(store),
+                resolved: resolved.iter().find(|it| it.store == store.name).map(|it| &it.resolved),
+                coordinates: BTreeMap::new(),
                 partial_traffic: experiment.definition.partial_traffic,
-                baselines: baselines.clone(),
+                // The baseline's time includes the faults.
+                baselines: if store.fault_free { BTreeMap::new() } else { baselines.clone() },
             };
             (!cell.trials.is_empty()).then_some(cell)
         };
-        let cells =
-            experiment.definition.stores.iter().filter(|store| !store.baseline).filter_map(cell_of).collect();
+        let stores = || experiment.definition.stores.iter();
+        let cells = stores().filter(|store| store.is_compared()).filter_map(cell_of).collect();
+        let fault_free =
+            stores().filter(|store| store.fault_free && !store.baseline).filter_map(cell_of).collect();
         let baseline = experiment.definition.baseline().and_then(cell_of);
 
-        let mut comparison = Self { point, cells, baseline, is_unconfirmed: false };
+        let mut comparison = Self { point, cells, baseline, fault_free, is_unconfirmed: false };
         if let Some(confirmed) = &experiment.confirmed_links {
             comparison.is_unconfirmed =
                 comparison.simulated_link().is_some_and(|kind| !confirmed.contains(&kind));
@@ -128,7 +169,17 @@ impl<'a> Comparison<'a> {
     }
 
     pub(crate) fn with_baseline(&self) -> impl Iterator<Item = &Cell<'a>> {
-        self.baseline.iter().chain(&self.cells)
+        self.baseline.iter().chain(self.shown())
+    }
+
+    /// Returns the cells that tables show: all but the baseline.
+    pub(crate) fn shown(&self) -> impl Iterator<Item = &Cell<'a>> {
+        self.cells.iter().chain(&self.fault_free)
+    }
+
+    /// Returns the cells that are not ranked.
+    pub(crate) fn references(&self) -> impl Iterator<Item = &Cell<'a>> {
+        self.baseline.iter().chain(&self.fault_free)
     }
 }
 

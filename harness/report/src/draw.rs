@@ -295,27 +295,6 @@ pub(crate) fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
     (drawn, height)
 }
 
-/// Moves labels apart vertically so that they do not overlap. Returns one position per entry of `wanted`, in
-/// the same order and close to the wanted position. `wanted` need not be sorted.
-#[must_use]
-pub(crate) fn spread(wanted: &[f64], lo: f64, hi: f64) -> Vec<f64> {
-    let gap = LINE - 3.0;
-    let mut order: Vec<usize> = (0..wanted.len()).collect();
-    order.sort_by(|a, b| wanted[*a].total_cmp(&wanted[*b]));
-    let mut places = wanted.to_vec();
-    let mut last = lo - gap;
-    for index in &order {
-        places[*index] = places[*index].max(last + gap);
-        last = places[*index];
-    }
-    let mut next = hi + gap;
-    for index in order.iter().rev() {
-        places[*index] = places[*index].min(next - gap);
-        next = places[*index];
-    }
-    places
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -329,13 +308,6 @@ mod tests {
         let log = Scale::logarithmic(0.5, 100.0, 0.0, 10.0);
         assert_eq!(log.ticks(), [1.0, 10.0, 100.0]);
         assert!((log.at(100.0) - 10.0).abs() < 1e-9);
-    }
-
-    #[test]
-    fn labels_are_kept_apart() {
-        let places = spread(&[50.0, 51.0, 10.0], 0.0, 60.0);
-        assert!((places[0] - places[1]).abs() >= LINE - 3.0 - 1e-9 && places[2] <= places[0], "{places:?}");
-        assert!(places.iter().all(|place| *place <= 60.0), "{places:?}");
     }
 
     #[test]

@@ -4,6 +4,8 @@
 //! ```text
 //!   load, study                  reads results folders; rejects what cannot be reported
 //!   comparison, metric           groups trials by setting and store, and computes their values
+//!   differences                  how the stores differ in what they ran with
+//!   axis, scan                   the points of a sweep, along one of its options
 //!   ranking, verdict             which stores are best, and when they tie
 //!   validation                   where the simulator agrees with real processes
 //!   tables, figures, headline    the content, which `section` arranges as blocks
@@ -14,8 +16,10 @@
 //! This crate is independent of the code that records results. It reads the format documented in
 //! docs/RESULTS.md.
 
+mod axis;
 mod block;
 mod comparison;
+mod differences;
 mod draw;
 mod figures;
 mod headline;
@@ -28,6 +32,7 @@ mod publish;
 mod ranking;
 mod reference;
 mod safety;
+mod scan;
 mod section;
 mod splice;
 pub mod study;

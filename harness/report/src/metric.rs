@@ -112,6 +112,11 @@ pub(crate) fn show_change(metric: Metric, change: Interval) -> String {
     format!("{} {unit}{}", signed(change.value), bounds.unwrap_or_default())
 }
 
+pub(crate) fn capitalized(text: &str) -> String {
+    let mut characters = text.chars();
+    characters.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(characters).collect()
+}
+
 pub(crate) struct Description {
     pub(crate) name: &'static str,
     pub(crate) unit: Unit,

@@ -1,11 +1,16 @@
 //! The CSV files of a report: the points of each figure, and the values of all tables.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use schema::experiment::Metric;
 use serde::Serialize;
 
 use crate::comparison::{Cell, Sweep};
 use crate::metric::{PERFORMANCE, RESOURCES, describe};
 use crate::study::Study;
+
+/// The columns that every file has.
+pub(crate) const COLUMNS: &str = "series,at,quantity,unit,value,low,high,samples";
 
 /// A row of a report's CSV file.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -23,6 +28,9 @@ pub struct Datum {
     pub(crate) low: Option<f64>,
     pub(crate) high: Option<f64>,
     pub(crate) samples: usize,
+    /// The value of each scanned option, by the name of its column.
+    #[serde(flatten)]
+    pub(crate) coordinates: BTreeMap<String, f64>,
 }
 
 impl Datum {
@@ -37,15 +45,16 @@ impl Datum {
         let estimate = cell.estimate(metric)?;
         let (low, high) = estimate.bounds().unzip();
         let quantity = description.name.to_owned() + cell.data_mark(metric);
-        let labels = Self::new(cell.store, point_of(cell, setting), &quantity, description.unit.name());
+        let labels = Self::at_cell(cell, setting, &quantity, description.unit.name());
         Some(Self { value: estimate.value, low, high, samples: estimate.samples, ..labels })
     }
-}
 
-fn point_of(cell: &Cell, setting: &str) -> String {
-    match cell.trials[0].row.point.as_str() {
-        "" => setting.into(),
-        point => format!("{setting}: {point}"),
+    fn at_cell(cell: &Cell, setting: &str, quantity: &str, unit: &'static str) -> Self {
+        let at = match cell.trials[0].row.point.as_str() {
+            "" => setting.into(),
+            point => format!("{setting}: {point}"),
+        };
+        Self { coordinates: cell.coordinates.clone(), ..Self::new(cell.store, at, quantity, unit) }
     }
 }
 
@@ -57,7 +66,7 @@ pub fn summary(study: &Study) -> Vec<Datum> {
         for sweep in Sweep::all(experiment) {
             let setting = format!("{}/{}", experiment.definition.name, sweep.setting.name);
             for cell in sweep.cells() {
-                let lost = Datum::new(cell.store, point_of(cell, &setting), "checkpoints lost", "count");
+                let lost = Datum::at_cell(cell, &setting, "checkpoints lost", "count");
                 rows.push(Datum {
                     value: cell.checkpoints_lost() as f64,
                     samples: cell.trials.len(),
@@ -73,9 +82,16 @@ pub fn summary(study: &Study) -> Vec<Datum> {
 }
 
 pub(crate) fn csv(rows: &[Datum]) -> Vec<u8> {
-    let mut writer = csv::Writer::from_writer(Vec::new());
-    for row in rows {
-        writer.serialize(row).expect("a row has only plain fields");
+    let axes = BTreeSet::from_iter(rows.iter().flat_map(|row| row.coordinates.keys()).map(String::as_str));
+    let mut writer = csv::WriterBuilder::new().has_headers(false).from_writer(Vec::new());
+    writer
+        .write_record(COLUMNS.split(',').chain(axes.iter().copied()))
+        .expect("writing to memory cannot fail");
+
+    for Datum { series, at, quantity, unit, value, low, high, samples, coordinates } in rows {
+        let places = Vec::from_iter(axes.iter().map(|axis| coordinates.get(*axis).map(f64::to_string)));
+        let fields = (series, at, quantity, unit, value, low, high, samples, places);
+        writer.serialize(fields).expect("a row has only plain fields");
     }
     writer.into_inner().expect("writing to memory cannot fail")
 }

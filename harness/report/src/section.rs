@@ -7,11 +7,12 @@ use schema::rows::Source;
 
 use crate::block::Block;
 use crate::comparison::{Cell, Comparison, Sweep};
-use crate::metric::{PERFORMANCE, RESOURCES, describe};
+use crate::metric::{PERFORMANCE, RESOURCES, capitalized, describe};
 use crate::ranking::{MIN_SEEDS, Ranking};
 use crate::reference::Reference;
+use crate::scan::Scan;
 use crate::study::{Elections, Experiment, Provenance, Trial};
-use crate::{figures, headline, tables, validation, verdict};
+use crate::{differences, figures, headline, tables, validation, verdict};
 
 /// Unless the experiment chooses, its overview shows the first two of these that each point measured.
 const OVERVIEW_METRICS: [Metric; 5] =
@@ -41,7 +42,10 @@ impl Section {
         let mut summary = source_warnings(&experiment.provenance);
         let mut details = Vec::new();
         let verdict = validation::verdict(&sweeps).map(|verdict| vec![verdict]);
-        match headline::blocks(experiment, &sweeps).or(verdict).or_else(|| maps(experiment, &sweeps)) {
+        let headline = headline::blocks(experiment, &sweeps).or(verdict);
+        let headline =
+            headline.map(|blocks| blocks.into_iter().chain(differences::summary(&sweeps)).collect());
+        match headline.or_else(|| pictures(experiment, &sweeps)) {
             Some(headline) => {
                 summary.extend(headline);
                 details.extend(overview(experiment));
@@ -86,27 +90,45 @@ impl Section {
     }
 }
 
-/// Shows an experiment with several points as a picture for each of its main metrics.
-fn maps(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Block>> {
+/// Shows an experiment with several points as curves and, unless it is a single scan, as a map of each main metric.
+fn pictures(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Block>> {
     let definition = &experiment.definition;
     let metrics = main_metrics(definition, sweeps);
     if metrics.is_empty() || sweeps.iter().map(|sweep| sweep.comparisons.len()).sum::<usize>() < 2 {
         return None;
     }
 
-    let mut blocks = introduction(definition);
+    let curves =
+        sweeps.iter().flat_map(|sweep| figures::curves(experiment, sweep, &Scan::numeric(sweep), &metrics));
+    let curves = Vec::from_iter(curves.map(Block::Figure));
+    if sweeps.len() == 1 && !curves.is_empty() {
+        return Some(overview(experiment).into_iter().chain(curves).collect());
+    }
+
+    let mut blocks = introduction(definition, sweeps);
     blocks.extend(trial_warnings(experiment));
     blocks.extend(metrics.into_iter().map(|metric| Block::Figure(figures::map(definition, sweeps, metric))));
     blocks.extend(definition.rank.then(|| Block::Note(verdict::rule())));
     blocks.extend(unconfirmed(sweeps));
+    blocks.extend(curves);
+    blocks.extend(winners(definition, sweeps));
     Some(blocks)
 }
 
-fn introduction(definition: &Definition) -> Vec<Block> {
-    description(definition)
-        .into_iter()
-        .chain(definition.caveats.iter().cloned().map(Block::Warning))
-        .collect()
+fn introduction(definition: &Definition, sweeps: &[Sweep]) -> Vec<Block> {
+    let caveats = definition.caveats.iter().cloned().map(Block::Warning);
+    description(definition).into_iter().chain(differences::summary(sweeps)).chain(caveats).collect()
+}
+
+/// Says where the winner changes in each sweep, if the stores are ranked.
+fn winners(definition: &Definition, sweeps: &[Sweep]) -> Option<Block> {
+    let mut sentences = Vec::new();
+    for sweep in sweeps.iter().filter(|_| definition.rank) {
+        let setting = if sweeps.len() > 1 { format!("{}. ", sweep.setting.name) } else { String::new() };
+        sentences
+            .extend(Scan::all(sweep).iter().filter_map(verdict::changes).map(|it| format!("{setting}{it}")));
+    }
+    (!sentences.is_empty()).then_some(Block::List(sentences))
 }
 
 fn main_metrics(definition: &Definition, sweeps: &[Sweep]) -> Vec<Metric> {
@@ -120,7 +142,7 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
     let sweeps = Sweep::all(experiment);
     let metrics = main_metrics(definition, &sweeps);
 
-    let mut blocks = introduction(definition);
+    let mut blocks = introduction(definition, &sweeps);
     if experiment.definition.rank {
         blocks.extend(unequal_detection(&sweeps));
     }
@@ -140,6 +162,20 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
                 .filter(|_| definition.headline.is_none())
                 .map(Block::Figure),
         );
+    } else if let [sweep] = &sweeps[..]
+        && !sweep.setting.scans.is_empty()
+        && definition.rank
+    {
+        let measured = sweep.comparisons.iter().filter(|it| !it.cells.is_empty());
+        blocks.extend(measured.flat_map(|it| tables::ranked(it, &metrics)).map(Block::Table));
+        let failures = Vec::from_iter(sweep.cells().filter_map(first_failure));
+        blocks.extend((!failures.is_empty()).then_some(Block::List(failures)));
+        blocks.extend(winners(definition, &sweeps));
+        if sweep.cells().all(|cell| cell.trials.len() < MIN_SEEDS) {
+            blocks.push(Block::Paragraph(too_few_seeds()));
+        }
+        blocks.extend([Block::Note(verdict::rule()), Block::Note(ranked_legend(&metrics))]);
+        blocks.extend(unconfirmed(&sweeps));
     } else if !sweeps.is_empty() {
         let table = tables::overview(experiment, &sweeps, &metrics);
         let mut note = legend(&metrics) + " Lost: acknowledged checkpoints, in all trials.";
@@ -153,6 +189,7 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
                      the experiment `validation`.";
         }
         blocks.extend([Block::Table(table), Block::Note(note)]);
+        blocks.extend(winners(definition, &sweeps));
         blocks.extend(unconfirmed(&sweeps));
     }
     blocks
@@ -160,7 +197,7 @@ pub(crate) fn overview(experiment: &Experiment) -> Vec<Block> {
 
 /// Ranks the stores of an experiment with a single point.
 fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
-    let mut blocks = Vec::from_iter(tables::ranked(&comparison.cells, metrics).into_iter().map(Block::Table));
+    let mut blocks = Vec::from_iter(tables::ranked(comparison, metrics).into_iter().map(Block::Table));
 
     let ranking = Ranking::of(&comparison.cells);
     let mut remarks = verdict::hidden_reasons(&ranking);
@@ -172,7 +209,7 @@ fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
         remarks.push(format!("The recovery of {} includes a configured wait of {wait}.", cell.store));
     }
     if comparison.cells.iter().all(|cell| cell.trials.len() < MIN_SEEDS) {
-        remarks.push(format!("Time and traffic decide no rank with fewer than {MIN_SEEDS} repetitions."));
+        remarks.push(too_few_seeds());
     }
     remarks.extend(comparison.cells.iter().filter_map(first_failure));
     blocks.extend((!remarks.is_empty()).then_some(Block::List(remarks)));
@@ -181,11 +218,16 @@ fn standings(comparison: &Comparison, metrics: &[Metric]) -> Vec<Block> {
         blocks.push(Block::Paragraph(verdict::conclusion(&ranking)));
         blocks.push(Block::Note([vec![verdict::rule()], verdict::reasons(&ranking)].concat().join(" ")));
     }
-    blocks.push(Block::Note(format!(
-        "May fail: the nodes whose loss at once the store survives by design. {}",
-        legend(metrics)
-    )));
+    blocks.push(Block::Note(ranked_legend(metrics)));
     blocks
+}
+
+fn too_few_seeds() -> String {
+    format!("Time and traffic decide no rank with fewer than {MIN_SEEDS} repetitions.")
+}
+
+fn ranked_legend(metrics: &[Metric]) -> String {
+    format!("May fail: the nodes whose loss at once the store survives by design. {}", legend(metrics))
 }
 
 /// Names the points at which the stores did not detect failures equally fast.
@@ -247,7 +289,7 @@ fn description(definition: &Definition) -> Option<Block> {
 fn legend(metrics: &[Metric]) -> String {
     let mut text = String::new();
     for description in metrics.iter().copied().map(describe) {
-        text += &format!("{}: {}. ", tables::capitalized(description.name), description.meaning);
+        text += &format!("{}: {}. ", capitalized(description.name), description.meaning);
     }
     text + "Durations are medians of the finished trials, and other values are means."
 }
@@ -263,7 +305,13 @@ fn setting(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec
     if !sweep.setting.about.is_empty() {
         blocks.push(Block::Paragraph(sweep.setting.about.clone()));
     }
+    blocks.extend(differences::details(sweep));
     blocks.extend(unconfirmed(std::slice::from_ref(sweep)));
+
+    // Points that only have names are joined by lines to show where their ranking changes.
+    let scans = if experiment.definition.rank { Scan::all(sweep) } else { Scan::numeric(sweep) };
+    let metrics = main_metrics(&experiment.definition, std::slice::from_ref(sweep));
+    blocks.extend(figures::curves(experiment, sweep, &scans, &metrics).into_iter().map(Block::Figure));
     blocks.extend(figures::of_sweep(experiment, sweep, reference).into_iter().map(Block::Figure));
     blocks.extend(tables::details(sweep).into_iter().map(Block::Table));
 

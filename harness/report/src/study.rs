@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use schema::experiment::{Definition, TrialRow};
+use schema::experiment::{Definition, ResolvedCell, TrialRow};
 use schema::link::LinkKind;
 use schema::rows::{CaptureTotal, Checkpoint, Direction, Election, Failover, Node, Round, Source};
 
@@ -114,6 +114,8 @@ pub struct Experiment {
     /// were combined.
     pub provenance: Vec<Provenance>,
     pub trials: Vec<Trial>,
+    /// What the cells ran with, as far as that is known.
+    pub resolved: Vec<ResolvedCell>,
     /// The kinds of link on which the simulator agrees with real processes. `None` if no other experiment of the
     /// study compares them.
     pub confirmed_links: Option<BTreeSet<LinkKind>>,

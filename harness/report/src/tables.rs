@@ -6,9 +6,9 @@ use schema::units::show_ns;
 use stats::{estimate, quantile, ratio};
 
 use crate::block::{Block, Table};
-use crate::comparison::{Cell, Sweep};
+use crate::comparison::{Cell, Comparison, Sweep};
 use crate::figures::{CONFIDENCE, settings_of};
-use crate::metric::{MAIN_METRICS, PERFORMANCE, RESOURCES, Unit, describe};
+use crate::metric::{MAIN_METRICS, PERFORMANCE, RESOURCES, Unit, capitalized, describe};
 use crate::ranking::{Ranking, places};
 use crate::safety::Safety;
 use crate::study::{Elections, Experiment, Trial};
@@ -22,11 +22,6 @@ pub(crate) fn measured(metrics: &[Metric], sweeps: &[Sweep]) -> Vec<Metric> {
     let has_value =
         |metric: &Metric| sweeps.iter().flat_map(Sweep::cells).any(|it| it.value(*metric).is_some());
     metrics.iter().copied().filter(has_value).collect()
-}
-
-pub(crate) fn capitalized(text: &str) -> String {
-    let mut characters = text.chars();
-    characters.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(characters).collect()
 }
 
 /// Returns the table with a row for each point and a column for each store.
@@ -57,23 +52,33 @@ pub(crate) fn overview(experiment: &Experiment, sweeps: &[Sweep], metrics: &[Met
     table
 }
 
-/// Returns the tables of `cells`, best first.
-pub(crate) fn ranked(cells: &[Cell], metrics: &[Metric]) -> Vec<Table> {
-    let placed = places(cells);
+/// Returns the tables of one point, with the best stores first.
+pub(crate) fn ranked(comparison: &Comparison, metrics: &[Metric]) -> Vec<Table> {
+    let is_ranked = |cell: &Cell| cell.finished() > 0 && !comparison.is_unconfirmed;
+    let placed =
+        places(&comparison.cells).into_iter().map(|(place, cell)| (is_ranked(cell).then_some(place), cell));
+    let placed = Vec::from_iter(placed.chain(comparison.fault_free.iter().map(|cell| (None, cell))));
     let ordered = Vec::from_iter(placed.iter().map(|(_, cell)| *cell));
     let (main, further) = metrics.split_at(metrics.len().min(MAIN_METRICS));
 
     let mut table = by_cell(&ordered, main, |cell, metric| cell.show(metric));
+    table.title = comparison.point.name.clone() + comparison.mark();
     table.head.splice(1..1, ["rank", "jobs", "may fail"].map(String::from));
     for (row, (place, cell)) in table.rows.iter_mut().zip(placed) {
-        let rank = if cell.finished() > 0 { place.to_string() } else { "-".into() };
+        let rank = place.map_or_else(|| "-".into(), |place| place.to_string());
         let outcomes = match cell.checkpoints_lost() {
             0 => cell.show_finished(),
             lost => format!("{}\n{lost} lost", cell.show_finished()),
         };
         row.splice(1..1, [rank, outcomes, cell.tolerated_failures().to_string()]);
     }
-    [vec![table], split(&ordered, further, |cell, metric| cell.show(metric))].concat()
+
+    let mut tables = [vec![table], split(&ordered, further, |cell, metric| cell.show(metric))].concat();
+    // The title names the point.
+    for (row, cell) in tables.iter_mut().flat_map(|table| table.rows.iter_mut().zip(&ordered)) {
+        row[0] = cell.store.into();
+    }
+    tables
 }
 
 /// Shows the `metrics` of a cell, its unfinished jobs and its lost checkpoints.

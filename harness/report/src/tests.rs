@@ -1,7 +1,8 @@
 //! Tests the ranking, the overview and the headline on made-up trials.
 
-use schema::experiment::{Definition, Metric, Setting, TrialOutcome, TrialRow};
+use schema::experiment::{Definition, Metric, ResolvedCell, Setting, TrialOutcome, TrialRow};
 use schema::link::LinkKind;
+use schema::plan::Resolved;
 
 use crate::comparison::Sweep;
 use crate::ranking::{Criterion, Ranking};
@@ -249,6 +250,42 @@ fn prose_surrounds_the_results_in_the_report_but_not_in_a_readme() {
     let results = report.summary(".");
     let text = markdown::report(&report, crate::Part::Main);
     assert!(text.contains(&format!("## Costs\n\nWhy we ask.\n\n{results}Why it is so.\n")), "{text}");
+}
+
+#[test]
+fn a_scan_says_where_the_winner_changes() {
+    let mut scan = experiment(|_| ());
+    let vary = "vary = { nodes = [300, 10, 30, 100] }";
+    let text = DEFINITION.split("[[headline").next().unwrap();
+    let text = text.replace(r#"points = [{ name = "5" }, { name = "6" }]"#, vary);
+    scan.definition = Definition::parse(&text, "test").unwrap();
+    scan.trials.clear();
+    for (nodes, slower_ns) in [("300", -200), ("10", 200), ("30", 200), ("100", 0)] {
+        for mut trial in experiment(|row| shift(row, slower_ns)).trials {
+            trial.row.point = nodes.into();
+            scan.trials.push(trial);
+        }
+    }
+
+    let expected = "The winner changes between nodes 30 and 100, from a to no clear winner; and between nodes 100 and \
+                    300, from no clear winner to b.";
+    assert!(overview(&scan).contains(expected), "{}", overview(&scan));
+}
+
+#[test]
+fn an_option_that_no_list_knows_is_named_where_it_differs() {
+    let mut experiment = experiment(|_| ());
+    assert!(overview(&experiment).contains("do not record what each store ran with"));
+
+    for (store, value) in [("a", "1"), ("b", "2")] {
+        let options = [("tomorrows-option".to_owned(), value.to_owned())].into();
+        let row = &experiment.trials.iter().find(|trial| trial.row.store == store).unwrap().row;
+        experiment.resolved.push(ResolvedCell::of_row(row, Resolved { options, remarks: Vec::new() }));
+    }
+    let report = Report::of(&Study { experiments: vec![experiment.clone()], ..Study::default() }).unwrap();
+    for text in [overview(&experiment), report.summary("")] {
+        assert!(text.contains("`--tomorrows-option` is 1 for a, but 2 for b."), "{text}");
+    }
 }
 
 #[test]

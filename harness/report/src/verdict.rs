@@ -5,6 +5,7 @@ use schema::experiment::Metric;
 use crate::comparison::Cell;
 use crate::metric::Unit;
 use crate::ranking::{Criterion, Defeat, MIN_SEEDS, Outcome, Ranking, TIME_MARGIN, TRAFFIC_MARGIN};
+use crate::scan::Scan;
 
 const MAX_SENTENCES: usize = 3;
 /// The loss of accuracy that is worth a sentence: one percentage point.
@@ -182,8 +183,48 @@ fn partition_risk(cell: &Cell) -> String {
     format!("{} does not promise to keep checkpoints in a network partition.", cell.store)
 }
 
+/// Says where the winner changes along `scan`. Returns nothing if fewer than two of its points are ranked.
+pub(crate) fn changes(scan: &Scan) -> Option<String> {
+    let winners = scan.stops.iter().filter_map(|&stop| {
+        let ranking = Ranking::at(stop.1, true);
+        let winner = match &ranking.best[..] {
+            [] => return None,
+            [_, _, ..] if ranking.defeats.is_empty() && ranking.unfinished.is_empty() => None,
+            best => Some(names(best)),
+        };
+        Some((scan.name(stop), winner))
+    });
+    let winners = Vec::from_iter(winners);
+    let [(first, winner), .., (last, _)] = &winners[..] else { return None };
+
+    let option = scan.axis.map(|axis| format!("{} ", axis.name)).unwrap_or_default();
+    let name = |winner: &Option<String>| winner.clone().unwrap_or_else(|| "no clear winner".into());
+    let changes = winners.windows(2).filter(|pair| pair[0].1 != pair[1].1).map(|pair| {
+        format!(
+            "between {option}{} and {}, from {} to {}",
+            pair[0].0,
+            pair[1].0,
+            name(&pair[0].1),
+            name(&pair[1].1)
+        )
+    });
+
+    let changes = Vec::from_iter(changes);
+    let others = if scan.others.is_empty() { String::new() } else { format!("With {}: ", scan.others) };
+    Some(match winner {
+        _ if !changes.is_empty() => format!("{others}The winner changes {}.", changes.join("; and ")),
+        Some(best) => format!("{others}The winner is {best} at every point from {option}{first} to {last}."),
+        None => format!("{others}There is no clear winner at any point from {option}{first} to {last}."),
+    })
+}
+
 fn names(cells: &[&Cell]) -> String {
-    let names: Vec<&str> = cells.iter().map(|cell| cell.store).collect();
+    listed(&Vec::from_iter(cells.iter().map(|cell| cell.store)))
+}
+
+/// Joins `names` as in `a, b and c`.
+pub(crate) fn listed(names: &[impl AsRef<str>]) -> String {
+    let names = Vec::from_iter(names.iter().map(AsRef::as_ref));
     let separator = if names.iter().any(|name| name.contains(',')) { "; " } else { ", " };
     match names.split_last() {
         Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(separator)),

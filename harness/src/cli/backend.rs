@@ -9,10 +9,10 @@ use clap::{Arg, Args, Command};
 use external::{External, System};
 use replication::backend::Backend;
 use replication::config::{Autopilot, COMMON_OPTIONS, Conditions, Delivery, Description};
-use replication::{NodeId, Settings};
+use replication::Settings;
 use schema::exit::Usage;
 use schema::link::Link;
-use schema::plan::{MAX_SIMULATED_NODES, WorkloadPlan};
+use schema::plan::{MAX_SIMULATED_NODES, WorkloadPlan, first_timeout_ns, mean_detection_ns};
 use schema::resources::Override;
 use schema::units::{NS_PER_MS, nanoseconds};
 use support::options::OptionValues;
@@ -253,19 +253,6 @@ impl BackendArgs {
         let remedy = format!("leave it out, or use --backend {}", ranking.join(" or "));
         Err(Usage::option("--suitability", given, problem, remedy))
     }
-}
-
-/// Returns the mean silence after which the first of `nodes` nodes suspects the aggregator, or 0 without failover.
-pub(crate) fn mean_detection_ns(settings: &Settings, nodes: u64) -> u64 {
-    let (low_ns, high_ns) = settings.detection_ns();
-    let members: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-    first_timeout_ns(low_ns, high_ns, settings.rules().electorate(&members).len() as u64)
-}
-
-/// Returns the mean of the shortest timeout that the followers among `voters` nodes draw from a range. The least of
-/// k uniform values is at 1/(k+1) of it.
-pub(crate) fn first_timeout_ns(low_ns: u64, high_ns: u64, voters: u64) -> u64 {
-    low_ns + (high_ns - low_ns) / voters.max(1)
 }
 
 /// Returns the `--election-timeout` with which the [mean detection time](mean_detection_ns) is `wanted_ns`.

@@ -32,27 +32,27 @@ pub(crate) struct ClusterArgs {
     pub(crate) store_dir: Option<PathBuf>,
 
     /// Where nodes run.
-    #[arg(long, value_enum, default_value_t = PlacementKind::Process, help_heading = "Placement")]
+    #[arg(long, value_enum, default_value_t = PlacementKind::Process, help_heading = "Hosts and network")]
     pub(crate) placement: PlacementKind,
-    #[command(flatten, next_help_heading = "Placement")]
+    #[command(flatten, next_help_heading = "Hosts and network")]
     hosts: HostArgs,
 
     /// Emulate links: lan, wifi-pi3, cellular, settings such as delay_ms=25,loss=0.01, a .toml file or a Mahimahi
     /// trace. Rates need --placement netns or a simulation. See `harness docs networks`.
-    #[arg(long, value_name = "LINK", help_heading = "Network")]
+    #[arg(long, value_name = "LINK", help_heading = "Hosts and network")]
     pub(super) link: Option<String>,
     /// Emulate a layout, which also sets --nodes: regions, the radio networks mesh and chain (simulated only), or
     /// your own file.
-    #[arg(long, value_name = "NAME|PATH", help_heading = "Network")]
+    #[arg(long, value_name = "NAME|PATH", help_heading = "Hosts and network")]
     pub(super) topology: Option<String>,
     /// Let the seed decide which id a node of --topology, --availability or --fault gets.
-    #[arg(long, help_heading = "Network")]
+    #[arg(long, help_heading = "Hosts and network")]
     pub(super) shuffle_ids: bool,
     /// The /24 network, in which node i has the address 10+i [default: 127.0.0.0, or 10.0.0.0 with --placement
     /// netns].
-    #[arg(long, value_name = "A.B.C.0", help_heading = "Network")]
+    #[arg(long, value_name = "A.B.C.0", help_heading = "Hosts and network")]
     pub(super) network: Option<Ipv4Addr>,
-    #[command(flatten, next_help_heading = "Network")]
+    #[command(flatten, next_help_heading = "Hosts and network")]
     pub(super) ports: PortArgs,
 
     /// Measure traffic from packets instead of the nodes' own counters; auto does so with --placement netns.

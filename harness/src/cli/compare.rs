@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use schema::experiment::{Options, Store};
 use schema::shell;
 use toml::Value;
 
 use super::RunArgs;
-use super::experiment::in_one_line;
+use super::experiment::{in_one_line, run_command};
 
 /// Options of `harness compare`.
 #[derive(Debug, Clone, PartialEq, Args)]
@@ -27,6 +28,10 @@ pub struct CompareArgs {
     /// Runs of each store [default: 6; 10 in a simulation].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) repetitions: Option<u64>,
+    /// Repeat the comparison with each value of an option of `run` or of a key of --link, as in nodes=10,30,100 or
+    /// delay_ms=1,10,100. Repeatable: every combination is run.
+    #[arg(long, value_name = "OPTION=V,V")]
+    pub(crate) vary: Vec<String>,
     #[command(flatten)]
     pub(crate) run: GivenRun,
 }
@@ -60,10 +65,6 @@ impl FromArgMatches for GivenRun {
     }
 }
 
-fn run_command() -> Command {
-    RunArgs::augment_args(Command::new("run")).no_binary_name(true).disable_help_flag(true)
-}
-
 fn given_options(matches: &ArgMatches) -> Options {
     let mut options = Options::new();
     for argument in run_command().get_arguments() {
@@ -83,14 +84,18 @@ fn given_options(matches: &ArgMatches) -> Options {
     options
 }
 
-/// Returns whether one store may have its own value of `option`. The job, the network and the faults must be shared.
-pub(crate) fn belongs_to_store(option: &str) -> bool {
-    const WHAT_IS_WRITTEN: [&str; 5] = ["profile", "stateless", "random-holders", "no-reuse", "wait-for-put"];
+/// Points to `--vary` if `error` is about a list of values on `words`, a command line of `compare`.
+pub(super) fn suggest_scan(mut error: clap::Error, words: &[String]) -> clap::Error {
+    let [argument, values] = [ContextKind::InvalidArg, ContextKind::InvalidValue]
+        .map(|kind| error.get(kind).map(ToString::to_string).unwrap_or_default());
+    let option = argument.strip_prefix("--").and_then(|rest| rest.split(' ').next());
 
-    let command = run_command();
-    let argument = command.get_arguments().find(|argument| argument.get_long() == Some(option));
-    let heading = argument.and_then(Arg::get_help_heading).unwrap_or_default();
-    heading == "Replication" || heading.starts_with("Backend") || WHAT_IS_WRITTEN.contains(&option)
+    let is_comparison = words.get(1).is_some_and(|command| command == "compare");
+    if let Some(option) = option.filter(|_| is_comparison && values.contains(',') && !values.contains('@')) {
+        let tip = format!("to compare at each value, use --vary {option}={values}");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 fn parse_store(text: &str) -> Result<Store, String> {

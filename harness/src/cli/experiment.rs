@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, CommandFactory as _, Parser as _, Subcommand};
+use clap::{Args, FromArgMatches as _, Subcommand};
 use schema::exit::Usage;
 
-use super::{Cli, Command, Part, RunArgs};
+use super::{Part, RunArgs};
 
 /// The subcommands of `harness experiment`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
@@ -87,9 +87,12 @@ pub struct ExperimentShowArgs {
 /// Returns the long names of the options of `harness run`, without the dashes.
 #[must_use]
 pub fn run_options() -> Vec<String> {
-    let command = Cli::command();
-    let arguments = command.find_subcommand("run").into_iter().flat_map(clap::Command::get_arguments);
-    arguments.filter_map(clap::Arg::get_long).map(str::to_owned).collect()
+    run_command().get_arguments().filter_map(clap::Arg::get_long).map(str::to_owned).collect()
+}
+
+/// Returns the parser of the arguments of `harness run`.
+pub(super) fn run_command() -> clap::Command {
+    RunArgs::augment_args(clap::Command::new("run")).no_binary_name(true).disable_help_flag(true)
 }
 
 impl RunArgs {
@@ -98,11 +101,8 @@ impl RunArgs {
     /// # Errors
     /// Returns a one-line message if the arguments are invalid.
     pub fn from_arguments(words: &[String], folder: &Path) -> Result<Self, Usage> {
-        let all = ["harness", "run"].map(str::to_owned).into_iter().chain(words.iter().cloned());
-        match Cli::try_parse_from(all).map_err(|error| Usage(in_one_line(&error)))?.command {
-            Command::Run(args) => args.relative_to(folder).with_hosts(),
-            _ => Err(Usage("not a command line of `harness run`".into())),
-        }
+        let args = run_command().try_get_matches_from(words).and_then(|it| Self::from_arg_matches(&it));
+        args.map_err(|error| Usage(in_one_line(&error)))?.relative_to(folder).with_hosts()
     }
 }
 

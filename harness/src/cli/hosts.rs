@@ -1,6 +1,7 @@
 //! Options that list the remote hosts and how to reach them.
 
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
 use schema::exit::Usage;
@@ -51,6 +52,13 @@ impl HostArgs {
 
     /// Reads the hosts from `source` and adds the connection options.
     pub(super) fn read(&self, source: Source) -> Result<Inventory, Usage> {
+        // An experiment plans hundreds of runs, and listing the hosts can start Ansible.
+        static LISTED: Mutex<Option<(HostArgs, Inventory)>> = Mutex::new(None);
+        let mut listed = LISTED.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, inventory)) = listed.as_ref().filter(|(args, _)| args == self) {
+            return Ok(inventory.clone());
+        }
+
         let mut inventory = Inventory {
             source,
             ssh_config: self.ssh_config.clone(),
@@ -58,6 +66,7 @@ impl HostArgs {
             hosts: Vec::new(),
         };
         inventory.list()?;
+        *listed = Some((self.clone(), inventory.clone()));
         Ok(inventory)
     }
 

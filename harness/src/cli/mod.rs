@@ -21,13 +21,12 @@ mod workload;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use backend::{description_of, first_timeout_ns, mean_detection_ns};
+pub(crate) use backend::description_of;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 pub(crate) use cluster::ClusterArgs;
 pub use compare::CompareArgs;
-pub(crate) use compare::belongs_to_store;
 pub use docs::Page;
 pub use election::ElectionArgs;
 pub use experiment::{
@@ -63,7 +62,8 @@ impl Cli {
     pub(crate) fn from_environment() -> Self {
         let words: Vec<String> =
             std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-        let matches = help::arrange(Self::command(), &words).get_matches();
+        let matches = help::arrange(Self::command(), &words).try_get_matches();
+        let matches = matches.unwrap_or_else(|error| compare::suggest_scan(error, &words).exit());
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 }
@@ -88,7 +88,7 @@ pub enum Command {
     Simulate(Box<RunArgs>),
     /// Run a job on several stores, kill its aggregator, and rank them.
     ///
-    /// Takes the options of `run`. The stores get the same durability, reuse and detection time, and any
+    /// Takes the options of `run`. The stores get the same timers, demotion, durability and reuse, and any
     /// difference that remains is named above the table. Their runs are interleaved and have the same seeds.
     /// --survive N kills N nodes at once, and --fault or --availability replaces the kill.
     ///

@@ -10,8 +10,8 @@ use controller::place::netns::Namespace;
 use controller::record::Outcome;
 use report::{Report, Table, load};
 use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings, printable};
-use schema::experiment::{DEFINITION, Definition, show_value};
-use schema::shell;
+use schema::experiment::{DEFINITION, Definition, RESOLVED, show_value};
+use schema::plan::options::{Scope, scope_of};
 use schema::shell::program;
 use schema::units::show_ns;
 
@@ -22,7 +22,7 @@ use crate::experiment::manifest::Manifest;
 use crate::experiment::merge::Parts;
 use crate::experiment::recorder::Recorder;
 use crate::experiment::schedule::{Schedule, estimate_ns};
-use crate::experiment::{options, shipped};
+use crate::experiment::{options, shipped, study};
 use crate::preflight;
 use crate::trust::References;
 
@@ -67,7 +67,13 @@ impl ExperimentShowArgs {
 
         let references = References::of_experiment(&definition, &manifest.folder);
         references.approve(dir, self.trust)?;
-        Schedule::new(definition, if references.is_empty() { &here } else { &manifest.folder })
+        let folder = if references.is_empty() { &here } else { &manifest.folder };
+        if dir.join(RESOLVED).exists() {
+            Schedule::new(definition, folder)
+        } else {
+            // The remaining trials must be like the finished ones.
+            Schedule::as_written(definition, folder)
+        }
     }
 
     /// Reads the definition, and applies the command line's changes.
@@ -204,7 +210,7 @@ fn print_outcome(dir: &Path, manifest: &Manifest) -> anyhow::Result<Exit> {
 }
 
 fn print_overview(dir: &Path) -> anyhow::Result<()> {
-    let study = load::read(&[dir.to_owned()])?;
+    let study = study::read(&[dir.to_owned()])?;
     let overview = printable(&terminal::blocks(&Report::overview(&study), terminal::width()));
     let dir = dir.display();
     print(format!("\n{overview}results: {dir}\npage with figures: {} report {dir}\n", program()).as_bytes())
@@ -217,7 +223,8 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     }
 
     let first = parts.first();
-    let schedule = Schedule::without_trials(first.definition.clone(), &first.manifest.folder);
+    let schedule =
+        Schedule::without_trials(first.definition.clone(), first.resolved.clone(), &first.manifest.folder);
 
     // Record the program and machine that ran the first part, not those that are doing the merge.
     let manifest = Manifest {
@@ -254,6 +261,25 @@ fn show(args: &ExperimentShowArgs) -> anyhow::Result<Exit> {
     let Schedule { definition, cells, trials, .. } = args.schedule()?;
 
     let mut text = toml::to_string(&definition)?;
+    writeln!(text, "\n# The conditions that all stores share:")?;
+    for point in
+        cells.chunk_by(|a, b| (&a.record.setting, &a.record.point) == (&b.record.setting, &b.record.point))
+    {
+        let first = &point[0].record;
+        let is_shared = |(option, value): &(&String, &String)| {
+            scope_of(option) == Scope::Shared
+                && point.iter().all(|cell| cell.record.resolved.get(option) == Some(value))
+        };
+        let shared = first.resolved.options.iter().filter(is_shared);
+        let shared = Vec::from_iter(shared.map(|(option, value)| format!("{option} = {value:?}")));
+        writeln!(
+            text,
+            "# {}: {}",
+            format!("{} {}", first.setting, first.point).trim_end(),
+            shared.join(", ")
+        )?;
+    }
+
     let estimate = show_ns(estimate_ns(&trials));
     writeln!(
         text,

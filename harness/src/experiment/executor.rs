@@ -14,7 +14,9 @@ use futures_util::stream::FuturesUnordered;
 use node::process::dependent_command;
 use rustix::process::{Pid, Signal, kill_process};
 use schema::experiment::TrialRow;
+use schema::plan::Resolved;
 use schema::results::MODEL;
+use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 
@@ -133,6 +135,15 @@ impl Launcher {
             }
         };
 
+        if let Some(change) =
+            resolved_in(scratch.path()).and_then(|it| it.change_from(&trial.cell.record.resolved))
+        {
+            anyhow::bail!(
+                "an input changed before trial {}: {change}; restore that input, and resume the experiment",
+                trial.number
+            );
+        }
+
         if let Some(parent) = &self.keep_in {
             let target = parent.join(trial.number.to_string());
             keep(scratch.path(), &target).with_context(|| format!("cannot write {}", target.display()))?;
@@ -161,6 +172,13 @@ impl Launcher {
         }
         output.await
     }
+}
+
+/// Returns what the run whose results folder is in `out` really ran with, if it got that far.
+fn resolved_in(out: &Path) -> Option<Resolved> {
+    let results = fs::read_dir(out).ok()?.next()?.ok()?.path();
+    let manifest: Value = serde_json::from_slice(&files::bytes(&results.join("manifest.json")).ok()?).ok()?;
+    Resolved::deserialize(&manifest["resolved"]).ok()
 }
 
 /// Moves the results folder that a run created in `out` to `target`.

@@ -9,7 +9,7 @@ use controller::data::Dataset;
 use controller::host::machine::Program;
 use report::load;
 use schema::exit::Usage;
-use schema::experiment::{Definition, TrialOutcome, TrialRow};
+use schema::experiment::{Definition, ResolvedCell, TrialOutcome, TrialRow};
 
 use super::manifest::{Manifest, Source};
 use super::recorder::Recorder;
@@ -21,6 +21,7 @@ pub(crate) struct Folder {
     dir: PathBuf,
     pub(crate) manifest: Manifest,
     pub(crate) definition: Definition,
+    pub(crate) resolved: Vec<ResolvedCell>,
     rows: Vec<TrialRow>,
 }
 
@@ -30,6 +31,7 @@ impl Folder {
             dir: dir.into(),
             manifest: Manifest::read(dir)?,
             definition: load::definition(dir)?,
+            resolved: load::resolved(dir)?,
             rows: rows_of(dir)?,
         })
     }
@@ -43,6 +45,10 @@ impl Folder {
         if !is_same_build(&first.manifest.program, &self.manifest.program) {
             let problem = format!("it was written by a different build than {first_dir}");
             return Err(self.refuse(&problem, "run all parts with the same program"));
+        }
+        if let Some(change) = ResolvedCell::first_change(&self.resolved, &first.resolved) {
+            let problem = format!("it had other inputs than {first_dir}: {change}");
+            return Err(self.refuse(&problem, "run all parts with the same files"));
         }
         Ok(())
     }

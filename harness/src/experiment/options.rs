@@ -27,6 +27,8 @@ const RESERVED: [(&str, &str); 7] = [
 pub(crate) struct Validated {
     /// Its seed is a placeholder.
     pub(crate) trial: Trial,
+    /// The command line of `harness run`.
+    pub(crate) arguments: Vec<String>,
     /// What was left out of the input files.
     pub(crate) warnings: Vec<String>,
 }
@@ -37,21 +39,24 @@ pub(crate) fn validate(options: &Options, folder: &Path) -> Result<Validated, Us
         return Err(Usage(format!("{option}: not allowed in an experiment, because {reason}; leave it out")));
     }
 
-    let args = RunArgs::from_arguments(&arguments(options), folder)
-        .map_err(|error| misspelled(options).unwrap_or(error))?;
-    Ok(Validated { trial: args.to_trial(0)?, warnings: args.warnings })
+    let mut options = options.clone();
+    link::fold_keys(&mut options, folder)?;
+    let arguments = arguments(&options);
+    let args =
+        RunArgs::from_arguments(&arguments, folder).map_err(|error| misspelled(&options).unwrap_or(error))?;
+    Ok(Validated { trial: args.to_trial(0)?, arguments, warnings: args.warnings })
 }
 
 /// Returns an error that suggests the nearest name, if one of `options` does not exist.
 pub(super) fn misspelled(options: &Options) -> Option<Usage> {
     let known = run_options();
-    let unknown = options.keys().find(|option| !known.contains(option))?;
+    let unknown = options.keys().find(|option| !known.contains(option) && !link::is_key(option))?;
     let nearest = known.iter().min_by_key(|known| strsim::damerau_levenshtein(unknown, known))?;
     Some(Usage(format!("{unknown}: unknown option of `harness run`; did you mean {nearest}?")))
 }
 
 /// Returns `options` as command-line arguments.
-pub(crate) fn arguments(options: &Options) -> Vec<String> {
+fn arguments(options: &Options) -> Vec<String> {
     let of_option = |(name, value): (&String, &Value)| match value {
         Value::Boolean(true) => vec![format!("--{name}")],
         Value::Boolean(false) => Vec::new(),
@@ -61,7 +66,7 @@ pub(crate) fn arguments(options: &Options) -> Vec<String> {
     options.iter().flat_map(of_option).collect()
 }
 
-/// Parses the comma-separated values of `--set`. A comma can also be part of a single value.
+/// Parses the comma-separated values of `--set` or `--vary`. A comma can also be part of a single value.
 pub(crate) fn parse_values(option: &str, text: &str) -> Vec<Value> {
     let is_single = match option {
         "fault" | "member" | "suitability" | "hosts" | "launcher" | "run-config" => true,

@@ -6,9 +6,11 @@ use controller::host::machine::{Machine, Program};
 use controller::record::{ManifestFile, Outcome, OwnerGuard, make_folder};
 use controller::run::Stop;
 use files::write_whole;
+use files::write_whole;
 use node::clock;
+use report::load;
 use schema::exit::{Usage, print_warning};
-use schema::experiment::{DEFINITION, TrialOutcome, TrialRow};
+use schema::experiment::{DEFINITION, RESOLVED, ResolvedCell, TrialOutcome, TrialRow};
 use schema::shell::program;
 
 use super::executor::Executor;
@@ -35,6 +37,9 @@ impl<'a> Recorder<'a> {
         let definition = toml::to_string(&schedule.definition)?;
         let dir = make_folder(&out.join(&schedule.definition.name), clock::utc_now(), &Machine::this().host)?;
         write_whole(&dir, DEFINITION, definition.as_bytes())?;
+        if !schedule.resolved.is_empty() {
+            write_whole(&dir, RESOLVED, &serde_json::to_vec_pretty(&schedule.resolved)?)?;
+        }
 
         let tables = Tables::create(&dir)?;
         let file = ManifestFile::create(&dir, &manifest)?;
@@ -47,6 +52,11 @@ impl<'a> Recorder<'a> {
         if manifest.program.protocols != this.protocols {
             let problem = "it was started with another version of the protocols";
             return Err(Usage::option("experiment", dir.display(), problem, "start a new one").into());
+        }
+        if let Some(change) = ResolvedCell::first_change(&schedule.resolved, &load::resolved(dir)?) {
+            let problem = format!("an input has changed since it was started: {change}");
+            let remedy = "restore that input, or start a new experiment";
+            return Err(Usage::option("experiment", dir.display(), problem, remedy).into());
         }
         if manifest.program != this {
             print_warning("this experiment was started with a different build of the program");

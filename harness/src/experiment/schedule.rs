@@ -8,10 +8,11 @@ use rand::SeedableRng as _;
 use rand::seq::SliceRandom as _;
 use rand_chacha::ChaCha8Rng;
 use schema::exit::Usage;
-use schema::experiment::{Cell, Definition, TrialRow};
-use schema::plan::{PlacementKind, Trial};
+use schema::experiment::{Cell, Definition, ResolvedCell, TrialRow};
+use schema::plan::{Inputs, PlacementKind, Resolved, Trial};
 use schema::units::show_ns;
 
+use super::conditions;
 use super::options::{self, Validated};
 use crate::cli::Part;
 
@@ -54,6 +55,7 @@ pub(crate) struct ValidCell {
     pub(crate) label: String,
     /// The run of each repetition, apart from its seed.
     pub(crate) trial: Trial,
+    pub(crate) record: ResolvedCell,
     pub(crate) warnings: Vec<String>,
     pub(crate) sharing: Sharing,
     /// Estimated time that one trial adds to the experiment.
@@ -64,8 +66,8 @@ pub(crate) struct ValidCell {
 }
 
 impl ValidCell {
-    fn new(cell: &Cell, repetitions: u64, folder: &Path) -> Result<Self, Usage> {
-        let Validated { trial, warnings } = options::validate(&cell.options, folder)?;
+    fn new(cell: &Cell, repetitions: u64, folder: &Path, inputs: &mut Inputs) -> Result<Self, Usage> {
+        let Validated { trial, arguments, warnings } = options::validate(&cell.options, folder)?;
         let sharing = match trial.plan.placement {
             PlacementKind::Simulated => Sharing::Simulated,
             // In any other placement, two trials would use the same addresses.
@@ -76,7 +78,8 @@ impl ValidCell {
         Ok(Self {
             label: cell.label(),
             estimate_ns: trial.estimate_ns(cores()) / sharing.parallelism() as u64,
-            arguments: options::arguments(&cell.options),
+            arguments,
+            record: ResolvedCell::new(cell, Resolved::with_digests(&trial, inputs)),
             row: TrialRow {
                 setting: cell.setting.name.clone(),
                 point: cell.point.name.clone(),
@@ -126,6 +129,8 @@ pub(crate) fn estimate_ns(trials: &[Scheduled]) -> u64 {
 pub(crate) struct Schedule {
     pub(crate) definition: Definition,
     pub(crate) cells: Vec<Rc<ValidCell>>,
+    /// What each cell runs with.
+    pub(crate) resolved: Vec<ResolvedCell>,
     /// In the order in which they start.
     pub(crate) trials: Vec<Scheduled>,
     /// The directory against which relative paths in options are resolved.
@@ -133,17 +138,30 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Validates every cell of `definition`. The error lists the invalid ones.
+    /// Gives the stores of `definition` the same conditions, and validates every cell. The error lists the invalid ones.
     pub(crate) fn new(definition: Definition, folder: &Path) -> Result<Self, Usage> {
+        Self::with(definition, folder, conditions::share)
+    }
+
+    /// Like [`new`](Self::new), but each store keeps its defaults, as in the results of version 0.1.0.
+    pub(crate) fn as_written(definition: Definition, folder: &Path) -> Result<Self, Usage> {
+        Self::with(definition, folder, |_, _| ())
+    }
+
+    fn with(definition: Definition, folder: &Path, adjust: fn(&mut [Cell], &Path)) -> Result<Self, Usage> {
         let mut skips = definition.stores.iter().map(|store| &store.skip);
         if let Some(error) = skips.find_map(options::misspelled) {
             return Err(Usage(format!("experiment {}: skip {error}", definition.name)));
         }
 
+        let mut planned = definition.cells();
+        adjust(&mut planned, folder);
+
+        let mut inputs = Inputs::default();
         let mut cells = Vec::new();
         let mut labels_by_error: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for cell in definition.cells() {
-            match ValidCell::new(&cell, definition.repetitions_of(cell.setting), folder) {
+        for cell in planned {
+            match ValidCell::new(&cell, definition.repetitions_of(cell.setting), folder, &mut inputs) {
                 Ok(valid) => cells.push(Rc::new(valid)),
                 Err(Usage(error)) => labels_by_error.entry(error).or_default().push(cell.label()),
             }
@@ -157,13 +175,14 @@ impl Schedule {
         }
 
         let trials = order(&definition, &cells);
-        Ok(Self { definition, cells, trials, folder: folder.to_owned() })
+        let resolved = cells.iter().map(|cell| cell.record.clone()).collect();
+        Ok(Self { definition, cells, resolved, trials, folder: folder.to_owned() })
     }
 
     /// Returns a schedule for recording trials that have already run. Unlike [`new`](Self::new), this uses nothing
     /// that `definition` names.
-    pub(crate) fn without_trials(definition: Definition, folder: &Path) -> Self {
-        Self { definition, cells: Vec::new(), trials: Vec::new(), folder: folder.to_owned() }
+    pub(crate) fn without_trials(definition: Definition, resolved: Vec<ResolvedCell>, folder: &Path) -> Self {
+        Self { definition, cells: Vec::new(), resolved, trials: Vec::new(), folder: folder.to_owned() }
     }
 
     /// Keeps only one machine's share of the trials. A part consists of whole repetitions, so that stores are

@@ -27,7 +27,7 @@ use super::protocol::{FromPython, ToPython};
 use super::sharing::Sharing;
 use super::{Event, inputs};
 use crate::jobs::{Fence, Release};
-use crate::{Error, lock};
+use crate::Error;
 
 /// How often the hosts are asked for the free space on their disks.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ pub(super) async fn run(
 ) -> Ending {
     let Process { mut group, reader, writer, output, .. } = process;
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
-    let predecessor = *lock(&host.worker.last_server);
+    let predecessor = *host.worker.last_server.lock();
     let reconnect_timeout = Duration::from_secs(host.app.options.settings.reconnect_timeout_s.into());
     let contacts = Contacts::new(host.jobs.node().planes.learning.clone(), reconnect_timeout);
     let session = Arc::new(Session {
@@ -277,7 +277,7 @@ impl Session {
     async fn watch_disks(&self) -> Infallible {
         loop {
             let free_bytes = self.host.jobs.least_free_bytes().await;
-            *lock(&self.free_bytes) = free_bytes;
+            *self.free_bytes.lock() = free_bytes;
             sleep(FREE_SPACE_INTERVAL).await;
         }
     }
@@ -313,7 +313,7 @@ impl Session {
                     self.retry(|| jobs.commit_with(job, Fence::Lease(self.token), folder.clone(), options))
                         .await?;
                     failures.reached(Some(round));
-                    let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
+                    let room_bytes = archive.room_bytes(*self.free_bytes.lock());
                     self.send(ToPython::Saved { room_bytes }, None).await;
                 }
                 (FromPython::ListRounds, _) => {

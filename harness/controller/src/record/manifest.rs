@@ -6,7 +6,7 @@ use node::board::Board;
 use node::clock;
 use replication::NodeId;
 use schema::exit::Exit;
-use schema::plan::{PlacementKind, Trial};
+use schema::plan::{Inputs, PlacementKind, Resolved, Trial};
 use schema::results::LAYOUT;
 use serde::{Deserialize, Serialize};
 
@@ -158,6 +158,9 @@ pub struct Manifest {
     /// The remote hosts that nodes ran on.
     pub hosts: Vec<HostRecord>,
     pub machine: Machine,
+    /// The effective options, with the digests of the input files. Empty in the results of version 0.1.0.
+    #[serde(default)]
+    pub resolved: Resolved,
     /// The full description of the run, which is sufficient to repeat or resume it.
     #[serde(flatten)]
     pub trial: Trial,
@@ -181,6 +184,7 @@ impl Manifest {
     pub fn starting(trial: &Trial, timers: Timers, command: String) -> Self {
         let program = Program::this();
         Self {
+            resolved: Resolved::with_digests(trial, &mut Inputs::default()),
             kind: if trial.plan.is_idle() { Kind::Election } else { Kind::Run },
             layout: LAYOUT,
             outcome: Outcome::Running,

@@ -17,9 +17,12 @@ pub(crate) use elections::{draw as elections, settings_of};
 pub(crate) use map::draw as map;
 pub(crate) use stores::draw as stores;
 
+use schema::experiment::Metric;
+
 use crate::comparison::{Comparison, Sweep};
 use crate::draw::{Figure, LineStyle};
 use crate::reference::Reference;
+use crate::scan::Scan;
 use crate::study::Experiment;
 
 pub(crate) const CONFIDENCE: f64 = 0.95;
@@ -28,7 +31,6 @@ pub(crate) const CONFIDENCE: f64 = 0.95;
 pub(crate) fn of_sweep(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec<Figure> {
     let last = sweep.comparisons.last();
     let figures = [
-        sweeps::costs(sweep).filter(|_| experiment.definition.rank),
         reelection::draw(sweep, reference),
         last.and_then(stages::draw),
         last.and_then(learning::draw),
@@ -36,6 +38,21 @@ pub(crate) fn of_sweep(experiment: &Experiment, sweep: &Sweep, reference: &Refer
     ];
 
     figures.into_iter().flatten().map(|figure| with_unique_id(experiment, sweep, figure)).collect()
+}
+
+/// Draws `metrics` along each of `scans`, which are those of `sweep`.
+pub(crate) fn curves(
+    experiment: &Experiment,
+    sweep: &Sweep,
+    scans: &[Scan],
+    metrics: &[Metric],
+) -> Vec<Figure> {
+    let figures = scans.iter().filter_map(|scan| sweeps::draw(sweep, scan, metrics)).zip(1..);
+    let figures = figures.map(|(figure, number)| match number {
+        1 => figure,
+        _ => Figure { id: format!("{}{number}", figure.id), ..figure },
+    });
+    figures.map(|figure| with_unique_id(experiment, sweep, figure)).collect()
 }
 
 /// Draws the accuracy at the last point of `sweep`.

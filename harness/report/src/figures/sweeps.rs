@@ -1,183 +1,172 @@
-//! The figures of a sweep. Lines are labelled where they end, so no figure needs a legend.
+//! The figure of a scan: each quantity as a curve for each store.
 
 use maud::{Markup, html};
 use schema::experiment::Metric;
-use schema::units::show_bytes;
 use stats::Interval;
 
 use crate::comparison::Sweep;
-use crate::draw::{Area, Figure, Scale, WIDTH, line, n, path, spread, text, tick_label};
+use crate::draw::{
+    Area, Figure, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, text_width, tick_label,
+};
+use crate::metric::{Unit, capitalized, describe};
 use crate::points::Datum;
+use crate::scan::Scan;
 
-/// The colour of each store of the sweeps, by its position. The names are classes of figure.css.
+/// The colour of each store, by its position. The names are classes of figure.css.
 const COLOURS: [&str; 6] = ["raft", "gossip", "other", "local", "ledger", "raft-subset"];
-const PANEL_HEIGHT: f64 = 260.0;
-const INTERVALS: &str = "Points are means over the seeds, and vertical bars are 95 % confidence intervals.";
+const COLUMNS: usize = 2;
+const PANEL_HEIGHT: f64 = 250.0;
+/// The horizontal axis is logarithmic from this ratio of its ends on.
+const WIDE_VALUES: f64 = 10.0;
+/// The same for the vertical axis.
+const WIDE_RESULTS: f64 = 100.0;
+/// The distance between the stores' marks, so that equal results do not hide each other.
+const OFFSET: f64 = 3.0;
 
-/// What a panel shows on its vertical axis.
-#[derive(Debug, Clone, Copy)]
-enum Quantity {
-    Traffic,
-    Time,
-    Finished,
-}
-
-impl Quantity {
-    const fn title(self) -> &'static str {
-        match self {
-            Self::Traffic => "Traffic that the store adds per round",
-            Self::Time => "Time that the store adds to the job",
-            Self::Finished => "Jobs that finish",
-        }
+/// Draws `metrics` along `scan`, which is a part of `sweep`.
+pub(super) fn draw(sweep: &Sweep, scan: &Scan, metrics: &[Metric]) -> Option<Figure> {
+    let cells = || scan.stops.iter().flat_map(|(_, it)| it.shown());
+    let mut metrics = metrics.to_vec();
+    if !cells().all(|cell| cell.always_finishes()) && !metrics.contains(&Metric::Finished) {
+        metrics.insert(0, Metric::Finished);
+    }
+    metrics.retain(|metric| cells().any(|cell| cell.value(*metric).is_some_and(|value| value != 0.0)));
+    if metrics.is_empty() {
+        return None;
     }
 
-    fn metric(self) -> Metric {
-        match self {
-            Self::Traffic => Metric::BytesPerRound,
-            Self::Time => Metric::TimeAdded,
-            Self::Finished => Metric::Finished,
-        }
-    }
-
-    /// Returns the bounds of `mean`, within the values that the axis can show.
-    fn interval(self, mean: Interval) -> (f64, f64) {
-        let (low, high) = mean.bounds().unwrap_or((mean.value, mean.value));
-        match self {
-            Self::Traffic => (low.max(mean.value / 10.0).max(1.0), high.max(1.0)),
-            Self::Time | Self::Finished => (low, high),
-        }
-    }
-
-    fn scale(self, (low, high): (f64, f64), area: Area) -> Scale {
-        match self {
-            Self::Traffic => {
-                let [low, high] = [low.log10().floor(), high.log10().ceil()].map(|power| 10_f64.powf(power));
-                Scale::logarithmic(low, high, area.bottom(), area.y)
-            }
-            Self::Time if low < 0.0 => Scale::between(low, high.max(0.0), area.bottom(), area.y),
-            Self::Time => Scale::from_zero(high, area.bottom(), area.y),
-            Self::Finished => Scale::between(0.0, 1.0, area.bottom(), area.y),
-        }
-    }
-
-    fn show(self, value: f64) -> String {
-        match self {
-            Self::Traffic => show_bytes(value.round() as u64).replace(".00 ", " ").replace(".0 ", " "),
-            Self::Time | Self::Finished => format!("{} %", tick_label((value * 1000.0).round() / 10.0)),
-        }
-    }
-}
-
-/// The values of one store.
-struct Curve<'a> {
-    /// The store's position, which decides its style.
-    index: usize,
-    store: &'a str,
-    /// The index of each point that has a value, with that value.
-    means: Vec<(usize, Interval)>,
-}
-
-fn curves<'a>(sweep: &Sweep<'a>, quantity: Quantity) -> Vec<Curve<'a>> {
-    let curves = sweep.stores().into_iter().enumerate().map(|(index, store)| {
-        let points = sweep.comparisons.iter().enumerate();
-        let means = points
-            .filter_map(|(point, it)| Some((point, it.cell(store)?.estimate(quantity.metric())?)))
-            .collect();
-        Curve { index, store, means }
+    let stores = sweep.stores();
+    let keys = Vec::from_iter(stores.iter().enumerate().map(|(index, store)| style(index).key(store)));
+    let (legend, top) = legend(&keys, 0.0);
+    let along = scan.axis.map_or(&sweep.setting.name, |axis| &axis.name);
+    let panels = metrics.iter().enumerate().map(|(index, metric)| {
+        let left = WIDTH / COLUMNS as f64 * (index % COLUMNS) as f64;
+        let y = top + 30.0 + PANEL_HEIGHT * (index / COLUMNS) as f64;
+        Panel::new(scan, *metric, Area { x: left + 68.0, y, w: 290.0, h: PANEL_HEIGHT - 85.0 })
+            .draw(&stores, along)
     });
-    curves.filter(|curve| !curve.means.is_empty()).collect()
+
+    let others = if scan.others.is_empty() { String::new() } else { format!(", with {}", scan.others) };
+    let of_metric =
+        |metric: Metric| cells().filter_map(move |it| Datum::of_cell(it, metric, &sweep.setting.name));
+    Some(Figure {
+        id: "sweep".into(),
+        title: format!("Results by {}{others}", along.to_lowercase()),
+        caption: String::new(),
+        how: "Durations are medians of the finished trials, and other values are means. Vertical bars are 95 % \
+              confidence intervals."
+            .into(),
+        height: top + PANEL_HEIGHT * metrics.len().div_ceil(COLUMNS) as f64,
+        body: html! { (legend) @for panel in panels { (panel) } },
+        points: metrics.iter().copied().flat_map(of_metric).collect(),
+    })
 }
 
-/// One quantity over the points of a sweep.
+fn style(index: usize) -> LineStyle {
+    let colour = COLOURS[index % COLOURS.len()];
+    let dashes = if index < COLOURS.len() { "" } else { "dashed " };
+    LineStyle { stroke: format!("line {dashes}s-{colour}"), dot: format!("f-{colour}") }
+}
+
+fn bounds(estimate: Interval) -> (f64, f64) {
+    estimate.bounds().unwrap_or((estimate.value, estimate.value))
+}
+
+/// One metric along a scan.
 struct Panel<'a> {
-    sweep: &'a Sweep<'a>,
-    quantity: Quantity,
+    scan: &'a Scan<'a>,
+    metric: Metric,
     area: Area,
-    scale: Scale,
+    x: Scale,
+    y: Scale,
 }
 
-impl Panel<'_> {
-    fn x(&self, point: usize) -> f64 {
-        self.area.x + self.area.w * (point as f64 + 0.5) / self.sweep.comparisons.len() as f64
+impl<'a> Panel<'a> {
+    fn new(scan: &'a Scan<'a>, metric: Metric, area: Area) -> Self {
+        let first = scan.stops[0].0;
+        let last = scan.stops[scan.stops.len() - 1].0;
+        let is_wide = first > 0.0 && last / first >= WIDE_VALUES;
+        let horizontal = if is_wide { Scale::logarithmic } else { Scale::between };
+        let x = horizontal(first, last, area.x + 20.0, area.right() - 20.0);
+
+        let estimates = scan.stops.iter().flat_map(|(_, it)| it.shown()).filter_map(|it| it.estimate(metric));
+        let estimates = Vec::from_iter(estimates);
+        let least = estimates.iter().map(|it| it.value).fold(f64::INFINITY, f64::min);
+        let lowest = estimates.iter().map(|it| bounds(*it).0).fold(0.0, f64::min);
+        let highest = estimates.iter().map(|it| bounds(*it).1).fold(0.0, f64::max);
+        let y = if lowest < 0.0 {
+            Scale::between(lowest, highest, area.bottom(), area.y)
+        } else if least > 0.0 && highest / least >= WIDE_RESULTS {
+            let [low, high] = [least.log10().floor(), highest.log10().ceil()].map(|power| 10_f64.powf(power));
+            Scale::logarithmic(low, high, area.bottom(), area.y)
+        } else {
+            Scale::from_zero(highest, area.bottom(), area.y)
+        };
+        Self { scan, metric, area, x, y }
     }
 
-    fn y(&self, value: f64) -> f64 {
-        self.scale.at(value).clamp(self.area.y, self.area.bottom())
+    /// An interval may reach below a logarithmic axis.
+    fn height_of(&self, value: f64) -> f64 {
+        self.y.at(value).clamp(self.area.y, self.area.bottom())
     }
 
-    fn axes(&self) -> Markup {
+    fn draw(&self, stores: &[&str], along: &str) -> Markup {
         let area = self.area;
         html! {
-            @for tick in self.scale.ticks() {
-                @let y = self.y(tick);
+            (text(area.x - 68.0, area.y - 16.0, "start", "strong", &capitalized(describe(self.metric).name)))
+            @for tick in self.y.ticks() {
+                @let y = self.height_of(tick);
                 (line((area.x, y), (area.right(), y), if tick == 0.0 { "base" } else { "grid" }))
-                (text(area.x - 6.0, y + 4.0, "end", "tick", &self.quantity.show(tick)))
+                (text(area.x - 6.0, y + 4.0, "end", "tick", &self.tick(tick)))
             }
-            @for (index, comparison) in self.sweep.comparisons.iter().enumerate() {
-                // The unit goes on a second line, so that long names fit.
-                @for (row, word) in (comparison.point.name.clone() + comparison.mark()).splitn(2, ' ').enumerate() {
-                    (text(self.x(index), area.bottom() + 17.0 + 12.0 * row as f64, "middle", "tick", word))
-                }
+            @for (x, name) in self.stop_labels() { (text(x, area.bottom() + 17.0, "middle", "tick", &name)) }
+            (text(area.x + area.w / 2.0, area.bottom() + 34.0, "middle", "name", along))
+            @for (index, store) in stores.iter().enumerate() {
+                @let offset = OFFSET * (index as f64 - (stores.len() - 1) as f64 / 2.0);
+                (series(store, &self.curve(store, &style(index), offset)))
             }
-            (text(area.x + area.w / 2.0, area.bottom() + 46.0, "middle", "name", &self.sweep.setting.name))
         }
     }
 
-    fn curve(&self, Curve { index, store, means }: &Curve, label_y: f64) -> Markup {
-        let colour = COLOURS[index % COLOURS.len()];
-        // The first two stores often coincide, so the second is drawn to leave the first visible.
-        let stroke = if *index == 1 { "line dashed" } else { "line" };
-        let radius = if *index == 1 { 2.2 } else { 3.8 };
-        let places: Vec<_> = means.iter().map(|(point, mean)| (self.x(*point), self.y(mean.value))).collect();
+    fn tick(&self, value: f64) -> String {
+        match describe(self.metric).unit {
+            Unit::Share | Unit::Accuracy => format!("{} %", tick_label(100.0 * value)),
+            Unit::Nanoseconds if value >= 1e9 => format!("{} s", tick_label(value / 1e9)),
+            unit => unit.show(value).replace(".00 ", " ").replace(".0 ", " "),
+        }
+    }
+
+    /// Returns the names of the stops with their places, except those that would overlap an earlier one.
+    fn stop_labels(&self) -> Vec<(f64, String)> {
+        let mut labels = Vec::new();
+        let mut free_from = f64::NEG_INFINITY;
+        for &stop in &self.scan.stops {
+            let name = self.scan.name(stop) + stop.1.mark();
+            let x = self.x.at(stop.0);
+            if x - text_width(&name) / 2.0 >= free_from {
+                free_from = x + text_width(&name) / 2.0 + 4.0;
+                labels.push((x, name));
+            }
+        }
+        labels
+    }
+
+    fn curve(&self, store: &str, style: &LineStyle, offset: f64) -> Markup {
+        let marks = self.scan.stops.iter().filter_map(|(value, comparison)| {
+            Some((self.x.at(*value) + offset, comparison.cell(store)?.estimate(self.metric)?))
+        });
+        let marks = Vec::from_iter(marks);
+        let places = Vec::from_iter(marks.iter().map(|(x, it)| (*x, self.height_of(it.value))));
 
         html! {
-            (path(&places, &format!("{stroke} s-{colour}")))
-            @for ((_, mean), &(x, y)) in means.iter().zip(&places) {
-                @let (low, high) = self.quantity.interval(*mean);
-                (line((x, self.y(low)), (x, self.y(high)), &format!("whisker s-{colour}")))
-                circle class={ "f-" (colour) } cx=(n(x)) cy=(n(y)) r=(n(radius)) {
-                    title { (store) ": " (self.quantity.show(mean.value)) }
+            (path(&places, &style.stroke))
+            @for (x, estimate) in marks {
+                @let (low, high) = bounds(estimate);
+                (line((x, self.height_of(low)), (x, self.height_of(high)), &style.whisker()))
+                circle class=(style.dot) cx=(n(x)) cy=(n(self.height_of(estimate.value))) r="3.2" {
+                    title { (store) ": " (describe(self.metric).unit.show_estimate(estimate)) }
                 }
             }
-            (text(self.area.right() - 12.0, label_y + 4.0, "start", &format!("strong halo f-{colour}"), store))
         }
     }
-}
-
-/// Draws `quantity` over the points of `sweep`, in the half of a figure that starts at `left`.
-fn panel(sweep: &Sweep, quantity: Quantity, left: f64) -> Markup {
-    let curves = curves(sweep, quantity);
-    let intervals = curves.iter().flat_map(|curve| &curve.means).map(|(_, mean)| quantity.interval(*mean));
-    let range = intervals.reduce(|(lowest, highest), (low, high)| (lowest.min(low), highest.max(high)));
-    let area = Area { x: left + 50.0, y: 30.0, w: 240.0, h: PANEL_HEIGHT - 80.0 };
-    let panel = Panel { sweep, quantity, area, scale: quantity.scale(range.unwrap_or((1.0, 1.0)), area) };
-
-    let ends = curves.iter().filter_map(|curve| curve.means.last()).map(|(_, mean)| panel.y(mean.value));
-    let labels = spread(&ends.collect::<Vec<_>>(), area.y, area.bottom());
-    html! {
-        (text(left, 12.0, "start", "strong", quantity.title()))
-        (panel.axes())
-        @for (curve, label_y) in curves.iter().zip(labels) { (panel.curve(curve, label_y)) }
-    }
-}
-
-/// Draws the traffic of each store at the points of `sweep`, beside its added time. If jobs fail, their share
-/// takes the place of the time.
-pub(super) fn costs(sweep: &Sweep) -> Option<Figure> {
-    let left =
-        if sweep.cells().all(|cell| cell.always_finishes()) { Quantity::Time } else { Quantity::Finished };
-    let has_line = curves(sweep, left).iter().any(|curve| curve.means.len() > 1);
-    let points = [left, Quantity::Traffic].into_iter().flat_map(|quantity| {
-        sweep.cells().filter_map(move |cell| Datum::of_cell(cell, quantity.metric(), &sweep.setting.name))
-    });
-
-    has_line.then(|| Figure {
-        id: "sweep".into(),
-        title: format!("Costs by {}", sweep.setting.name.to_lowercase()),
-        caption: String::new(),
-        how: format!("{INTERVALS} Time and traffic are those of finished jobs."),
-        height: PANEL_HEIGHT,
-        body: html! { (panel(sweep, left, 0.0)) (panel(sweep, Quantity::Traffic, WIDTH / 2.0)) },
-        points: points.collect(),
-    })
 }

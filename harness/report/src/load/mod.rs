@@ -9,9 +9,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use schema::exit::Usage;
-use schema::experiment::{DEFINITION, Definition, TRIALS, TrialRow};
+use schema::experiment::{DEFINITION, Definition, RESOLVED, ResolvedCell, TRIALS, TrialOutcome, TrialRow};
+use schema::plan::{self, Resolved};
+use serde::Deserialize as _;
 
-use self::folder::{ELECTIONS, Folder, Kind, Lacking, MANIFEST, folder_name, refuse};
+use self::folder::{ELECTIONS, Folder, Kind, Lacking, MANIFEST, folder_name, read_json, refuse};
 use crate::study::{Elections, Experiment, Study, Trial};
 use crate::validation::confirm_links;
 
@@ -65,6 +67,34 @@ pub fn definition(dir: &Path) -> Result<Definition, Usage> {
     Definition::parse(&text, path.display())
 }
 
+/// Reads what the cells of the experiment in `dir` ran with. The list is empty if the folder does not record that.
+///
+/// # Errors
+/// Fails if the record is damaged.
+pub fn resolved(dir: &Path) -> Result<Vec<ResolvedCell>, Usage> {
+    let path = dir.join(RESOLVED);
+    if !path.exists() {
+        return Ok(Vec::new());
+    }
+
+    let damaged = |error: String| refuse(&path, format!("cannot be read ({error})"), "restore it");
+    let text = files::table(&path).map_err(|error| damaged(error.to_string()))?;
+    serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))
+}
+
+/// Takes each cell's options from the manifest of one of its trials, if their folders were kept.
+fn resolved_by_trials(dir: &Path, trials: &[Trial]) -> Vec<ResolvedCell> {
+    let mut seen = BTreeSet::new();
+    let rows = trials.iter().map(|trial| &trial.row).filter(|row| row.outcome != TrialOutcome::Error);
+    let firsts = rows.filter(|row| seen.insert((&row.setting, &row.point, &row.store)));
+    let cells = firsts.filter_map(|row| {
+        let manifest = read_json(&dir.join("trials").join(row.trial.to_string()), MANIFEST).ok()?;
+        let resolved = Resolved::of(&plan::Trial::deserialize(&manifest).ok()?);
+        Some(ResolvedCell::of_row(row, resolved))
+    });
+    cells.collect()
+}
+
 /// Opens the folders that have results, and notes the others in `study`.
 fn open_all(dirs: &[PathBuf], study: &mut Study) -> Result<Vec<Folder>, Usage> {
     let mut seen = BTreeSet::new();
@@ -93,17 +123,28 @@ fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
     let definition = definition(&folder.dir)?;
     let mut trials: Vec<Trial> = folder.rows::<TrialRow>(TRIALS)?.into_iter().map(Trial::from).collect();
     trials.sort_by_key(|trial| trial.row.trial);
-    for Trial { row, .. } in &mut trials {
-        let renamed = definition.stores.iter().find(|store| store.recorded_as.as_ref() == Some(&row.store));
-        if let Some(store) = renamed {
-            row.store.clone_from(&store.name);
+    let mut resolved = resolved(&folder.dir)?;
+    if resolved.is_empty() {
+        resolved = resolved_by_trials(&folder.dir, &trials);
+    }
+
+    let of_trials = trials.iter_mut().map(|trial| &mut trial.row.store);
+    for name in of_trials.chain(resolved.iter_mut().map(|cell| &mut cell.store)) {
+        if let Some(store) = definition.stores.iter().find(|store| store.recorded_as.as_ref() == Some(name)) {
+            name.clone_from(&store.name);
         }
     }
 
     if definition.details {
         folder.add_details(&mut trials)?;
     }
-    Ok(Experiment { definition, provenance: vec![folder.provenance()], trials, ..Experiment::default() })
+    Ok(Experiment {
+        definition,
+        provenance: vec![folder.provenance()],
+        trials,
+        resolved,
+        ..Experiment::default()
+    })
 }
 
 /// Figure files are named after their experiment, so names must be unique.

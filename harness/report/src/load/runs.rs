@@ -1,44 +1,22 @@
 //! Presents the folders of single runs as one experiment. Each backend becomes a store, and the options in
 //! which the runs differ name the points.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use schema::exit::Usage;
-use schema::experiment::{Definition, Point, Setting, Store, TrialRow};
-use schema::plan;
+use schema::experiment::{Definition, Options, Point, ResolvedCell, Setting, Store, TrialRow};
+use schema::plan::options::{Scope, scope_of};
+use schema::plan::{self, Resolved, abbreviated};
 use serde::Deserialize as _;
 
 use super::folder::{Folder, SUMMARY, read_json, refuse};
 use crate::study::{Experiment, Trial};
 
 const SETTING: &str = "Runs";
-/// Options in which repetitions of the same run may differ.
-const INCIDENTAL: [&str; 6] = ["seed", "out", "network", "learning-port", "replication-port", "capture"];
-/// Options that describe the job, so that runs are never compared across their values.
-const JOB: [&str; 14] = [
-    "workload",
-    "nodes",
-    "rounds",
-    "parameter-bytes",
-    "fit-time",
-    "fraction-train",
-    "profile",
-    "no-reuse",
-    "wait-for-put",
-    "clients",
-    "placement",
-    "link",
-    "topology",
-    "fault",
-];
-/// Options of the stores that must be equal for a fair comparison.
-const FAIRNESS: [&str; 6] =
-    ["payload", "exchange", "fast-failover", "election-timeout", "compression", "durability"];
 
 struct Run {
     trial: Trial,
-    /// Every option, including the defaults.
-    options: BTreeMap<&'static str, String>,
+    resolved: Resolved,
 }
 
 /// Combines `folders`, of which there is at least one.
@@ -51,19 +29,26 @@ pub(super) fn combine(folders: &[&Folder]) -> Result<Experiment, Usage> {
     runs.sort_by_key(|Run { trial: Trial { row, .. }, .. }| (row.nodes, row.rounds, row.parameter_bytes));
 
     let varied = varied_options(&runs);
-    let unvaried = FAIRNESS.into_iter().filter(|option| !varied.contains(option));
-    let caveats = unvaried.filter_map(|option| unfairness(&runs, option)).collect();
-
+    let mut setting =
+        Setting { name: SETTING.into(), scans: Vec::from_iter(varied.clone()), ..Setting::default() };
     let mut trials = Vec::new();
-    for Run { mut trial, options } in runs {
-        let values = varied.iter().filter_map(|name| Some(format!("{name} {}", options.get(name)?)));
-        trial.row.point = values.collect::<Vec<_>>().join(", ");
+    let mut cells = Vec::new();
+    for Run { mut trial, resolved } in runs {
+        let point = point(&resolved, &varied);
+        trial.row.point.clone_from(&point.name);
+        if !setting.points.contains(&point) {
+            setting.points.push(point);
+        }
+        cells.push(ResolvedCell::of_row(&trial.row, resolved));
         trials.push(trial);
     }
 
+    let backends: BTreeSet<&str> = trials.iter().map(|trial| trial.row.store.as_str()).collect();
+    let stores = backends.into_iter().map(Store::of_backend).collect();
+    let definition =
+        Definition { name: "runs".into(), stores, settings: vec![setting], ..Definition::default() };
     let provenance = folders.iter().map(|folder| folder.provenance()).collect();
-    let definition = Definition { caveats, ..definition(&trials) };
-    Ok(Experiment { definition, provenance, trials, confirmed_links: None })
+    Ok(Experiment { definition, provenance, trials, resolved: cells, confirmed_links: None })
 }
 
 fn check_same_origin(folder: &Folder, first: &Folder) -> Result<(), Usage> {
@@ -101,53 +86,33 @@ fn read(folder: &Folder) -> Result<Run, Usage> {
         ..row
     };
 
-    let mut options: BTreeMap<_, String> = BTreeMap::new();
-    for (name, value) in planned.options() {
-        let value = value.unwrap_or_else(|| "on".into());
-        options.entry(name).and_modify(|values| *values += &format!("; {value}")).or_insert(value);
-    }
-    options.retain(|name, _| !INCIDENTAL.contains(name));
-    Ok(Run { trial, options })
+    // The results of version 0.1.0 have only the plan, without the digests of its files.
+    let resolved =
+        Resolved::deserialize(&folder.manifest["resolved"]).unwrap_or_else(|_| Resolved::of(&planned));
+    Ok(Run { trial, resolved })
 }
 
 /// Returns the options that separate points: those of the job that differ at all, and any others that differ
 /// between runs of the same job and store. Defaults that merely follow from the job or store are left out.
-fn varied_options(runs: &[Run]) -> BTreeSet<&'static str> {
+fn varied_options(runs: &[Run]) -> BTreeSet<String> {
     let mut varied = BTreeSet::new();
-    for a in runs {
-        for b in runs {
-            let differs = |name: &&str| a.options.get(name) != b.options.get(name);
-            if JOB.iter().any(differs) {
-                varied.extend(JOB.into_iter().filter(differs));
-            } else if a.trial.row.store == b.trial.row.store {
-                varied.extend(a.options.keys().copied().filter(differs));
+    for (index, a) in runs.iter().enumerate() {
+        for b in &runs[..index] {
+            let (of_job, others): (Vec<&str>, _) =
+                a.resolved.differences(&b.resolved).into_iter().partition(|it| scope_of(it) == Scope::Job);
+            if of_job.is_empty() && a.trial.row.store == b.trial.row.store {
+                varied.extend(others.into_iter().map(String::from));
             }
+            varied.extend(of_job.into_iter().map(String::from));
         }
     }
     varied
 }
 
-/// Returns a warning if the stores ran with different values of `option`.
-fn unfairness(runs: &[Run], option: &str) -> Option<String> {
-    let by_store: BTreeMap<&String, &String> =
-        runs.iter().filter_map(|run| Some((&run.trial.row.store, run.options.get(option)?))).collect();
-    if by_store.values().collect::<BTreeSet<_>>().len() < 2 {
-        return None;
-    }
-
-    let values: Vec<String> = by_store.iter().map(|(store, value)| format!("{store} {value}")).collect();
-    Some(format!("The stores ran with different values of `--{option}`: {}.", values.join(", ")))
-}
-
-fn definition(trials: &[Trial]) -> Definition {
-    let mut setting = Setting { name: SETTING.into(), ..Setting::default() };
-    for Trial { row, .. } in trials {
-        if setting.points.iter().all(|point| point.name != row.point) {
-            setting.points.push(Point { name: row.point.clone(), ..Point::default() });
-        }
-    }
-
-    let backends: BTreeSet<&str> = trials.iter().map(|trial| trial.row.store.as_str()).collect();
-    let stores = backends.into_iter().map(Store::of_backend).collect();
-    Definition { name: "runs".into(), stores, settings: vec![setting], ..Definition::default() }
+fn point(resolved: &Resolved, varied: &BTreeSet<String>) -> Point {
+    let values =
+        Vec::from_iter(varied.iter().filter_map(|name| Some((name, abbreviated(resolved.get(name)?)))));
+    let name = Vec::from_iter(values.iter().map(|(name, value)| format!("{name} {value}"))).join(", ");
+    let options: Options = values.into_iter().map(|(name, value)| (name.clone(), value.into())).collect();
+    Point { name, options }
 }

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Not;
 
-use replication::backend::backends;
+use replication::backend::Backend;
 use serde::{Deserialize, Serialize};
 
 use super::headline::{Headline, Metric, PLACEHOLDER, Question};
 use super::setting::{Options, Point, Setting, Store, show_value, values_of};
 use super::trial::TrialOutcome;
 use crate::exit::Usage;
+use crate::plan::options::is_backend_flag;
 use crate::plan::workload::flower::check_recordable;
 
 /// Maximum number of trials in an experiment.
@@ -19,8 +20,10 @@ const MAX_TRIALS: u64 = 20_000;
 /// Maximum length of an experiment's name, which becomes that of a folder.
 const MAX_NAME_BYTES: usize = 100;
 /// The common options that mean nothing to a baseline.
-const REPLICATION_OPTIONS: [&str; 8] = [
+const REPLICATION_OPTIONS: [&str; 10] = [
     "payload",
+    "replicas",
+    "random-holders",
     "delivery",
     "fan-out",
     "compression",
@@ -29,7 +32,7 @@ const REPLICATION_OPTIONS: [&str; 8] = [
     "min-voters",
     "suitability",
 ];
-/// The options that inject faults, which a baseline without failover does not get.
+/// The options that inject faults, which neither a fault-free store nor a baseline without failover gets.
 const FAULT_OPTIONS: [&str; 4] = ["fault", "member", "availability", "availability-speed"];
 
 /// What an experiment runs, and what its report shows.
@@ -150,8 +153,9 @@ impl Definition {
         }
 
         self.check_size()?;
-        if self.stores.iter().all(|store| store.baseline) {
-            return Err(Usage("the baseline is the only store; add one to compare with it".into()));
+        if !self.stores.iter().any(Store::is_compared) {
+            let problem = "every store is the baseline or fault-free";
+            return Err(Usage(format!("{problem}; add one to compare with them")));
         }
         self.check_points()?;
         self.check_run_configs()?;
@@ -273,6 +277,8 @@ impl Definition {
                 }
             }
         }
+
+        cells.chunk_by_mut(Cell::is_beside).for_each(hand_out_flags);
         cells
     }
 
@@ -283,6 +289,9 @@ impl Definition {
 
         if store.baseline {
             adapt_to_baseline(&mut options, store);
+        }
+        if store.fault_free {
+            options.retain(|option, _| !FAULT_OPTIONS.contains(&option));
         }
         options
     }
@@ -304,6 +313,35 @@ impl Cell<'_> {
     pub fn label(&self) -> String {
         format!("{}, {}", self.setting.label(&self.point), self.store.name)
     }
+
+    /// Returns whether `other` is at the same point.
+    #[must_use]
+    pub fn is_beside(&self, other: &Self) -> bool {
+        self.setting.name == other.setting.name && self.point.name == other.point.name
+    }
+}
+
+/// Returns whether the backend that `options` select has the option `flag`.
+fn has_flag(options: &Options, flag: &str) -> bool {
+    let backend = options.get("backend").and_then(|name| Backend::named(name.as_str()?));
+    backend.is_some_and(|backend| backend.description.flags.iter().any(|own| own.name == flag))
+}
+
+/// Leaves a backend's option, such as `voters`, to those stores of a point that have it. If none has, it stays, and
+/// is refused.
+fn hand_out_flags(cells: &mut [Cell]) {
+    let of_cell = |Cell { options, .. }: &Cell| {
+        Vec::from_iter(options.keys().filter(|option| has_flag(options, option)).cloned())
+    };
+    let taken: Vec<String> = cells.iter().flat_map(of_cell).collect();
+
+    for Cell { store, options, .. } in cells {
+        for flag in &taken {
+            if !has_flag(options, flag) && !store.options.contains_key(flag) {
+                options.remove(flag);
+            }
+        }
+    }
 }
 
 /// Removes whatever is meant for the stores that are compared with `baseline` from `options`.
@@ -311,15 +349,13 @@ fn adapt_to_baseline(options: &mut Options, baseline: &Store) {
     let Some(backend) = baseline.options.get("backend") else { return };
     options.insert("backend".into(), backend.clone());
 
-    let descriptions = || backends().iter().map(|backend| backend.description);
-    let Some(own) = descriptions().find(|it| backend.as_str() == Some(it.name)) else { return };
-    let mut refused: Vec<&str> = descriptions().flat_map(|it| it.flags).map(|flag| flag.name).collect();
-    refused.retain(|name| own.flags.iter().all(|flag| flag.name != *name));
-    refused.extend(REPLICATION_OPTIONS);
-    if !own.elects {
-        refused.extend(FAULT_OPTIONS);
-    }
-    options.retain(|option, _| baseline.options.contains_key(option) || !refused.contains(&option));
+    let Some(own) = backend.as_str().and_then(Backend::named) else { return };
+    let is_refused = |option: &str| {
+        is_backend_flag(option) && !has_flag(&baseline.options, option)
+            || REPLICATION_OPTIONS.contains(&option)
+            || FAULT_OPTIONS.contains(&option) && !own.description.elects
+    };
+    options.retain(|option, _| baseline.options.contains_key(option) || !is_refused(option));
 }
 
 fn takes_part(store: &Store, setting: &Setting, options: &Options) -> bool {

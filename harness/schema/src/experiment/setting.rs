@@ -40,6 +40,9 @@ pub struct Store {
     /// Whether the other stores' added time is relative to this one. It runs in every setting.
     #[serde(skip_serializing_if = "Not::not")]
     pub baseline: bool,
+    /// Whether it runs without the faults. It is shown beside the other stores, but not ranked.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub fault_free: bool,
     pub options: Options,
     /// The store does not run where one of these options has the given value.
     #[serde(skip_serializing_if = "Options::is_empty")]
@@ -52,6 +55,12 @@ impl Store {
     pub fn of_backend(backend: &str) -> Self {
         let options = Options::from_iter([("backend".to_owned(), backend.into())]);
         Self { name: backend.into(), options, ..Self::default() }
+    }
+
+    /// Returns whether this is one of the alternatives, and not only a reference for them.
+    #[must_use]
+    pub fn is_compared(&self) -> bool {
+        !self.baseline && !self.fault_free
     }
 }
 
@@ -80,6 +89,9 @@ pub struct Setting {
     pub vary: BTreeMap<String, Vec<Value>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub points: Vec<Point>,
+    /// The options that `points` scan, if they also set others that only follow from these.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub scans: Vec<String>,
 }
 
 /// One variant of a setting.
@@ -127,6 +139,7 @@ impl Setting {
     /// because their names would be wrong.
     pub(super) fn stop_varying(&mut self, option: &str) {
         self.vary.remove(option);
+        self.scans.retain(|scanned| scanned != option);
         if !self.points.iter().any(|point| point.options.contains_key(option)) {
             return;
         }
@@ -143,6 +156,12 @@ impl Setting {
     pub(super) fn point_count(&self) -> u64 {
         let counts = self.vary.values().map(|values| values.len() as u64);
         counts.fold(self.points.len().max(1) as u64, u64::saturating_mul)
+    }
+
+    /// Returns whether `option`, which a point sets, is one of those that the sweep is about.
+    #[must_use]
+    pub fn is_scanned(&self, option: &str) -> bool {
+        self.scans.is_empty() || self.vary.contains_key(option) || self.scans.iter().any(|it| it == option)
     }
 
     /// Returns the full name of `point`, such as `Nodes: 30`.

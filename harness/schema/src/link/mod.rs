@@ -26,6 +26,7 @@
 //! `netem = true`, the kernel applies these four settings instead, to every packet and without a seed. That
 //! needs `--placement netns` and a kernel with netem.
 
+mod keys;
 mod kind;
 mod mesh;
 mod topology;
@@ -43,6 +44,7 @@ use serde::{Deserialize, Serialize};
 use transport::quic::impair::Impairment;
 use transport::route::Trace;
 
+pub use self::keys::{fold_keys, is_key};
 pub use self::kind::LinkKind;
 pub use self::mesh::{Hop, RadioLink, neighbours};
 pub use self::topology::{Shape, Topology, parse as parse_topology};

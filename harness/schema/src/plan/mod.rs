@@ -5,8 +5,10 @@
 
 mod estimate;
 mod file;
+mod inputs;
 pub mod options;
 mod places;
+mod resolved;
 mod system;
 mod trial;
 mod validate;
@@ -17,10 +19,12 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use external::{External, System};
+pub use inputs::Inputs;
 pub use places::Places;
 use replication::config::{Description, Exchange, StorageMedium};
 use replication::protocol::{Membership, QuorumRule, Shortfall};
 use replication::{NodeId, Settings};
+pub use resolved::{ON, Resolved, abbreviated, first_timeout_ns, mean_detection_ns};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
 use workload::kv::KvPlan;

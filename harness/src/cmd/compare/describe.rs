@@ -1,87 +1,45 @@
-//! The text above the table of `compare`: the job, what is equal for all stores, and what is not.
+//! The text above the table of `compare`: the job, and reasons to distrust the ranking. The report itself says how
+//! the stores differ.
 
-use std::collections::BTreeMap;
-
-use schema::experiment::{Options, Store, show_value, values_of};
+use schema::experiment::{Options, show_value, values_of};
 use schema::fault::{Fault, When, Who};
 use schema::link::LinkKind;
-use schema::plan::{Durability, PlacementKind, Plan, Trial, WorkloadPlan};
-use schema::units::{NS_PER_MS, exact_ms, show_bytes, show_ns};
+use schema::plan::options::{Scope, scope_of};
+use schema::plan::{PlacementKind, Plan, Trial, WorkloadPlan};
+use schema::units::{NS_PER_MS, show_bytes, show_ns};
 
-use crate::cli::mean_detection_ns;
-
-/// Each describes a property in which stores must be equal for a fair comparison, if the trial's store has it.
-const PROPERTIES: [fn(&Trial) -> Option<String>; 9] = [
-    durability,
-    reuse,
-    compression,
-    detection,
-    adaptive,
-    heartbeat,
-    fast_failover,
-    dedicated_aggregator,
-    stateless,
+/// The options of the job that [`job`] puts into words, or that say nothing new.
+const IN_WORDS: [&str; 11] = [
+    "nodes",
+    "placement",
+    "workload",
+    "engine",
+    "rounds",
+    "fit-time",
+    "parameter-bytes",
+    "fault",
+    "availability",
+    "member",
+    "shuffle-ids",
 ];
 
-fn durability(trial: &Trial) -> Option<String> {
-    Some(if trial.durability == Durability::Memory { "in memory" } else { "on disk" }.into())
-}
+/// Describes the job of `plan`, which has `options` at every point and differs in the `varied` ones.
+pub(super) fn job(plan: &Plan, options: &Options, varied: &[String]) -> String {
+    let is_fixed = |option: &str| varied.iter().all(|it| it != option);
+    let count = if is_fixed("nodes") { plan.initial_members.to_string() } else { "N".into() };
+    let mut parts = vec![format!("{count} {}", nodes(plan))];
 
-fn reuse(Trial { plan, .. }: &Trial) -> Option<String> {
-    let WorkloadPlan::Federated(job) = &plan.workload else { return None };
-    Some(
-        if job.reuse { "reuse of the training's copies" } else { "no reuse of the training's copies" }.into(),
-    )
-}
-
-fn compression(Trial { plan, .. }: &Trial) -> Option<String> {
-    let compression = plan.backend.delivery().map(|_| plan.backend.common.compression);
-    Some(format!("compression {}", compression.unwrap_or_default()))
-}
-
-fn detection(Trial { plan, .. }: &Trial) -> Option<String> {
-    if plan.backend.detection_ns() == (0, 0) {
-        return Some("no failover".into());
-    }
-    // Timeouts are whole milliseconds, so matched times are equal only after rounding.
-    let detection_ms = mean_detection_ns(&plan.backend, plan.initial_members) / NS_PER_MS;
-    Some(format!("detection after {}", show_ns((detection_ms + 5) / 10 * 10 * NS_PER_MS)))
-}
-
-fn adaptive(Trial { plan, .. }: &Trial) -> Option<String> {
-    (plan.backend.common.adaptive && plan.system().is_none()).then(|| "adaptive timeouts".into())
-}
-
-fn heartbeat(trial: &Trial) -> Option<String> {
-    Some(format!("heartbeat {}", exact_ms(trial.plan.backend.common.heartbeat_ns)))
-}
-
-fn fast_failover(trial: &Trial) -> Option<String> {
-    trial.plan.backend.common.fast_failover.then(|| "fast failover".into())
-}
-
-fn dedicated_aggregator(trial: &Trial) -> Option<String> {
-    (!trial.plan.job()?.aggregator_trains).then(|| "an aggregator that does not train".into())
-}
-
-fn stateless(trial: &Trial) -> Option<String> {
-    trial.plan.job()?.stateless.then(|| "no checkpoints".into())
-}
-
-/// Describes the job of `trials`, of which there is one for each store.
-pub(super) fn job(trials: &[Trial], options: &Options) -> String {
-    let plan = &trials[0].plan;
-    let mut parts = vec![format!("{} {}", plan.initial_members, nodes(plan))];
-    for option in
-        ["link", "topology", "app", "client", "fraction-train", "data", "partition", "target-accuracy"]
-    {
-        parts.extend(options.get(option).map(|value| format!("{option} {}", show_value(value))));
+    for (option, value) in options {
+        if scope_of(option) == Scope::Job && !IN_WORDS.contains(&option.as_str()) {
+            parts.push(format!("{option} {}", show_value(value)));
+        }
     }
     if let Some(job) = plan.job() {
+        let count = if is_fixed("rounds") { format!("{} ", job.rounds) } else { String::new() };
+        let noun = if count == "1 " { "round" } else { "rounds" };
         let time = options.get("fit-time").map(|time| format!(" of {}", show_value(time)));
-        let noun = if job.rounds == 1 { "round" } else { "rounds" };
-        parts.push(format!("{} {noun}{}", job.rounds, time.unwrap_or_default()));
-        if !options.contains_key("app") {
+        parts.push(format!("{count}{noun}{}", time.unwrap_or_default()));
+        if !options.contains_key("app") && is_fixed("parameter-bytes") {
             parts.push(format!("a model of {}", show_bytes(job.parameter_bytes)));
         }
     }
@@ -90,17 +48,9 @@ pub(super) fn job(trials: &[Trial], options: &Options) -> String {
         parts.push("synthetic images".into());
     }
 
-    let equal = PROPERTIES.into_iter().filter_map(|property| {
-        property(&trials[0]).filter(|first| trials.iter().all(|it| property(it).as_ref() == Some(first)))
-    });
     let changes = options.get("member").map(|it| format!(" Members: {}.", values_of(it).join(" ")));
-    format!(
-        "{}. Faults: {}.{}\nEqual settings: {}.",
-        parts.join(", "),
-        faults(options),
-        changes.unwrap_or_default(),
-        equal.collect::<Vec<_>>().join(", "),
-    )
+    let scan = if varied.is_empty() { String::new() } else { format!(" Varied: {}.", varied.join(", ")) };
+    format!("{}. Faults: {}.{}{scan}", parts.join(", "), faults(options), changes.unwrap_or_default())
 }
 
 /// Kills one more node together with the previous fault, because each fault waits for the one before it.
@@ -110,6 +60,7 @@ fn faults(options: &Options) -> String {
     let values = ["fault", "availability"].into_iter().filter_map(|option| options.get(option));
     let faults: Vec<String> = values.flat_map(values_of).collect();
     match faults.as_slice() {
+        [] => "those of each point".into(),
         [first, others @ ..] if !others.is_empty() && others.iter().all(|fault| fault == KILL_ANOTHER) => {
             format!("{first}, with {} of the other nodes killed at the same time", others.len())
         }
@@ -126,27 +77,9 @@ fn nodes(plan: &Plan) -> &'static str {
     }
 }
 
-/// Returns the differences between `stores`, and other reasons to distrust their ranking.
-pub(super) fn caveats(stores: &[Store], trials: &[Trial], options: &Options) -> Vec<String> {
+/// Returns reasons to distrust the ranking of `trials`, of which there is one for each store.
+pub(super) fn caveats(trials: &[Trial], options: &Options) -> Vec<String> {
     let mut caveats = Vec::new();
-    for property in PROPERTIES {
-        let mut names_by_value: BTreeMap<Option<String>, Vec<&str>> = BTreeMap::new();
-        for (store, trial) in stores.iter().zip(trials) {
-            names_by_value.entry(property(trial)).or_default().push(&store.name);
-        }
-        if names_by_value.len() > 1 {
-            let groups = names_by_value
-                .into_iter()
-                .filter_map(|(value, names)| Some(format!("{} ({})", value?, names.join(", "))));
-            caveats.push(format!("Not equal: {}.", groups.collect::<Vec<_>>().join("; ")));
-        }
-    }
-    for (store, Trial { plan, .. }) in stores.iter().zip(trials) {
-        let differences = plan.system().map(|system| system.differences(&plan.backend.common));
-        let differences = differences.filter(|all| !all.is_empty());
-        caveats.extend(differences.map(|all| format!("Not equal: {} {}.", store.name, all.join("; it "))));
-    }
-
     let externals = trials.iter().filter(|trial| trial.plan.system().is_some()).count();
     if (1..trials.len()).contains(&externals) {
         caveats.push(

@@ -5,20 +5,20 @@
 use std::path::Path;
 use std::{fs, io};
 
-use replication::backend::backends;
-use replication::config::{Description, Payload, StorageMedium};
 use schema::exit::Usage;
-use schema::experiment::{Definition, Metric, Options, Store, show_value};
+use schema::experiment::{Definition, Metric, Options, Point, Store, show_value};
 use schema::link::{self, LinkKind, Topology};
 use schema::plan::options::federated::TRAINING_OPTIONS;
+use schema::plan::options::{Scope, scope_of};
 use schema::plan::workload::federated::MAX_MODEL_BYTES;
-use schema::plan::{Durability, Trial, WorkloadPlan};
-use schema::units::{NS_PER_MS, exact_ms, show_bytes};
+use schema::plan::{Durability, Trial};
+use schema::units::show_bytes;
 use toml::Value;
 
-use super::describe;
-use crate::cli::{CompareArgs, belongs_to_store, description_of, first_timeout_ns};
+use super::{describe, scan};
+use crate::cli::{CompareArgs, description_of};
 use crate::experiment::options::validate;
+use crate::experiment::schedule::Schedule;
 
 /// The fewest samples whose median has a 95 % interval.
 const REAL_REPETITIONS: u64 = 6;
@@ -37,41 +37,67 @@ const FURTHER_METRICS: [Metric; 6] = [
 
 /// Returns the experiment that `args` ask for. Relative paths start at `folder`.
 pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition, Usage> {
-    let mut design = Design { options: args.run.options.clone(), stores: args.stores.clone(), folder };
-    design.options.retain(|option, _| !OWN_OPTIONS.contains(&option));
-    if let Some(backend) = design.options.get("backend") {
+    let mut given = args.run.options.clone();
+    given.retain(|option, _| !OWN_OPTIONS.contains(&option));
+    if let Some(backend) = given.get("backend") {
         let remedy = "name the stores without an option, as in `compare raft gossip`";
         return Err(Usage::option("--backend", show_value(backend), "not an option of `compare`", remedy));
     }
-
     check_stores(&args.stores)?;
-    design.hand_out_flags();
-    design.choose_placement(args.simulate)?;
-    design.choose_job(args.model.as_deref())?;
-    let mut caveats = design.leave_out_unsupported()?;
-    design.match_storage()?;
-    design.match_timers()?;
-    design.add_failure()?;
+    let scan = scan::setting(args)?;
 
-    let trials = design.trials()?;
-    caveats.extend(describe::caveats(&design.stores, &trials, &design.options));
-    let about = describe::job(&trials, &design.options);
-    let is_simulated = design.is("placement", "simulated");
-    // A stateless baseline would start again after a fault, so it is no measure of the time that a store adds.
-    let has_baseline = is_simulated && !design.has("stateless");
-    let time = if has_baseline { Metric::TimeAdded } else { Metric::JobTime };
-    if has_baseline {
-        design.stores.push(Store { name: "baseline".into(), baseline: true, ..Store::of_backend("ideal") });
+    // Defaults depend on the varied options, so each point has a design of its own.
+    let mut stores = args.stores.clone();
+    let mut caveats = Vec::new();
+    let mut designs = Vec::new();
+    for point in scan.all_points() {
+        let options = given.clone().into_iter().chain(point.options).collect();
+        let mut design = Design { name: point.name, options, folder };
+        design.choose_placement(args.simulate, &stores)?;
+        design.choose_job(args.model.as_deref())?;
+        caveats.extend(design.leave_out_unsupported(&mut stores)?);
+        designs.push(design);
     }
 
+    let mut trials = Vec::new();
+    for design in &mut designs {
+        design.add_failure(&stores)?;
+        let of_point = design.trials(&stores)?;
+        for caveat in describe::caveats(&of_point, &design.options) {
+            if !caveats.contains(&caveat) {
+                caveats.push(caveat);
+            }
+        }
+        trials.extend(of_point);
+    }
+
+    let is_simulated = designs.iter().all(|design| design.is("placement", "simulated"));
+    let trains = designs.iter().any(|design| !design.is("engine", "none"));
+    if trains {
+        // Only a job without faults shows what they cost the model.
+        stores.push(Store {
+            name: format!("{}, no faults", stores[0].name),
+            fault_free: true,
+            ..stores[0].clone()
+        });
+    }
+    // A stateless baseline would start again after a fault, so it is no measure of the time that a store adds.
+    let has_baseline = is_simulated && !designs.iter().any(|design| design.has("stateless"));
+    if has_baseline {
+        stores.push(Store { name: "baseline".into(), baseline: true, ..Store::of_backend("ideal") });
+    }
+
+    let points = designs.into_iter().map(|Design { name, options, .. }| Point { name, options });
+    let (options, setting) = scan::with_points(scan, points.collect());
+    let time = if has_baseline { Metric::TimeAdded } else { Metric::JobTime };
     let repetitions = if is_simulated { SIMULATED_REPETITIONS } else { REAL_REPETITIONS };
     let definition = Definition {
         name: "compare".into(),
-        about,
+        about: describe::job(&trials[0].plan, &options, &setting.scans),
         caveats,
         seed: args.run.parsed.cluster.seed.unwrap_or(1),
         repetitions: args.repetitions.unwrap_or(repetitions),
-        details: !is_simulated || !design.is("engine", "none"),
+        details: !is_simulated || trains,
         expect_failures: true,
         partial_traffic: describe::misses_catch_up(&trials),
         rank: true,
@@ -79,8 +105,9 @@ pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition
             .into_iter()
             .chain(FURTHER_METRICS)
             .collect(),
-        options: design.options,
-        stores: design.stores,
+        options,
+        stores,
+        settings: vec![setting],
         ..Definition::default()
     };
     definition.check()?;
@@ -92,8 +119,8 @@ fn check_stores(stores: &[Store]) -> Result<(), Usage> {
         if stores[..index].iter().any(|earlier| earlier.name == *name) {
             return Err(Usage(format!("{name} is named twice; name each store once")));
         }
-        if let Some(option) = options.keys().find(|option| *option != "backend" && !belongs_to_store(option))
-        {
+        let is_of_job = |option: &&String| !matches!(scope_of(option), Scope::Store | Scope::Shared);
+        if let Some(option) = options.keys().find(is_of_job) {
             return Err(Usage(format!(
                 "{name}: --{option} must be the same for all stores; put it outside the quotes"
             )));
@@ -102,11 +129,12 @@ fn check_stores(stores: &[Store]) -> Result<(), Usage> {
     Ok(())
 }
 
+/// The job at one point of a comparison.
 struct Design<'a> {
+    /// Empty unless options are varied.
+    name: String,
     /// The options of all stores.
     options: Options,
-    /// Never empty.
-    stores: Vec<Store>,
     folder: &'a Path,
 }
 
@@ -123,33 +151,26 @@ impl Design<'_> {
         self.options.entry(option).or_insert(value.into());
     }
 
-    fn trial(&self, store: &Store) -> Result<Trial, Usage> {
-        let mut options = self.options.clone();
-        options.extend(store.options.clone());
-        Ok(validate(&options, self.folder)?.trial)
+    fn definition(&self, stores: &[Store]) -> Definition {
+        Definition { options: self.options.clone(), stores: stores.to_vec(), ..Definition::default() }
     }
 
-    /// Returns the trial of each store.
-    fn trials(&self) -> Result<Vec<Trial>, Usage> {
-        let named =
-            |store: &Store| self.trial(store).map_err(|error| Usage(format!("{}: {error}", store.name)));
-        self.stores.iter().map(named).collect()
+    /// Returns the trial of each store, or why it cannot run this job.
+    fn attempts(&self, stores: &[Store]) -> Vec<Result<Trial, Usage>> {
+        let definition = self.definition(stores);
+        definition.cells().iter().map(|cell| Ok(validate(&cell.options, self.folder)?.trial)).collect()
     }
 
-    /// Moves a backend's option, such as `--voters`, to the stores that have it.
-    fn hand_out_flags(&mut self) {
-        for flag in backends().iter().flat_map(|backend| backend.description.flags) {
-            let Some(value) = self.options.get(flag.name).cloned() else { continue };
-            for store in &mut self.stores {
-                if backend(store).flags.iter().any(|own| own.name == flag.name) {
-                    store.options.entry(flag.name).or_insert(value.clone());
-                    self.options.remove(flag.name);
-                }
-            }
+    /// Returns the trial of each store, under the conditions that they share.
+    fn trials(&self, stores: &[Store]) -> Result<Vec<Trial>, Usage> {
+        for (store, attempt) in stores.iter().zip(self.attempts(stores)) {
+            attempt.map_err(|error| Usage(format!("{}: {error}", store.name)))?;
         }
+        let schedule = Schedule::new(self.definition(stores), self.folder)?;
+        Ok(schedule.cells.iter().map(|cell| cell.trial.clone()).collect())
     }
 
-    fn choose_placement(&mut self, simulate: bool) -> Result<(), Usage> {
+    fn choose_placement(&mut self, simulate: bool, stores: &[Store]) -> Result<(), Usage> {
         if simulate {
             self.default_to("placement", "simulated");
         }
@@ -157,10 +178,13 @@ impl Design<'_> {
             return Ok(());
         }
 
-        let link = self.options.get("link").map(|link| link::load(&show_value(link))).transpose()?;
+        let mut options = self.options.clone();
+        link::fold_keys(&mut options, self.folder)?;
+        let link = options.get("link").map(|link| link::load(&show_value(link))).transpose()?;
         let topology = self.options.get("topology").map(|it| Topology::load(&show_value(it))).transpose()?;
         let link = link.unwrap_or_default();
-        let has_external = self.stores.iter().any(|store| backend(store).is_external);
+        let has_external =
+            stores.iter().any(|store| description_of(&show_value(&store.options["backend"])).is_external);
         if LinkKind::of(&link, topology.as_ref()) == LinkKind::SimulatedOnly {
             self.default_to("placement", "simulated");
         } else if has_external || link.has_rate() || link.netem {
@@ -194,7 +218,7 @@ impl Design<'_> {
         if self.is("engine", "none") || is_simulated && !is_flower {
             self.default_to("fit-time", if is_simulated { "1m" } else { "100ms" });
         }
-        if is_simulated && !self.has("topology") {
+        if is_simulated && !self.has("topology") && !self.has("rate_mbit_per_s") {
             self.default_to("link", "rate_mbit_per_s=100");
         }
 
@@ -214,12 +238,16 @@ impl Design<'_> {
     }
 
     /// Removes the stores that cannot run this job, as long as two remain. Returns a caveat for each.
-    fn leave_out_unsupported(&mut self) -> Result<Vec<String>, Usage> {
+    fn leave_out_unsupported(&mut self, stores: &mut Vec<Store>) -> Result<Vec<String>, Usage> {
         let mut supported = Vec::new();
         let mut refusals = Vec::new();
-        for store in &self.stores {
-            match self.trial(store) {
-                Ok(_) => supported.push(store.clone()),
+        let mut nodes = 0;
+        for (store, attempt) in stores.iter().zip(self.attempts(stores)) {
+            match attempt {
+                Ok(trial) => {
+                    nodes = nodes.max(trial.plan.initial_members);
+                    supported.push(store.clone());
+                }
                 Err(error) => refusals.push((store, error)),
             }
         }
@@ -234,67 +262,18 @@ impl Design<'_> {
 
         let caveats =
             refusals.iter().map(|(store, error)| format!("Left out {}: {error}.", store.name)).collect();
-        self.stores = supported;
-        Ok(caveats)
-    }
+        *stores = supported;
 
-    /// If one store must use a disk or send the model itself, all do.
-    fn match_storage(&mut self) -> Result<(), Usage> {
-        let cannot_reuse = |Trial { plan, .. }: &Trial| {
-            let backend = plan.backend.description();
-            let is_inline = backend.elects && plan.backend.common.payload == Payload::Inline;
-            matches!(plan.workload, WorkloadPlan::Federated(_)) && (backend.is_external || is_inline)
-        };
-        if self.trials()?.iter().any(cannot_reuse) {
-            self.default_to("no-reuse", true);
-        }
-
-        if self.stores.iter().any(|store| backend(store).medium == StorageMedium::Disk) {
-            self.default_to("durability", "disk");
-            for store in self.stores.iter_mut().filter(|it| backend(it).medium == StorageMedium::Memory) {
-                store.options.entry("durability").or_insert("memory".into());
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives all stores one heartbeat interval, and the detection time that Raft has by default.
-    fn match_timers(&mut self) -> Result<(), Usage> {
-        let has_timeout = |options: &Options| {
-            ["election-timeout", "detection-time"].iter().any(|it| options.contains_key(*it))
-        };
-        let trials = self.trials()?;
         // A trace may start with more nodes for a store that needs more.
-        let nodes = trials.iter().map(|trial| trial.plan.initial_members).max().unwrap_or(0);
         if self.has("availability") {
             self.default_to("nodes", nodes.to_string());
         }
-
-        // The shortest is valid with every store's timeout.
-        let heartbeat_ns = trials.iter().map(|trial| trial.plan.backend.common.heartbeat_ns).min();
-        self.default_to("heartbeat", exact_ms(heartbeat_ns.unwrap_or(0)));
-        if has_timeout(&self.options) {
-            return Ok(());
-        }
-
-        let can_all_adapt = trials.iter().all(|trial| trial.plan.system().is_none());
-        for (store, trial) in self.stores.iter_mut().zip(trials) {
-            if !has_timeout(&store.options) {
-                // The default range is the same for every backend, and Raft acts on the first timeout in it.
-                let common = trial.plan.backend.common;
-                let first_ns =
-                    first_timeout_ns(common.election_timeout.lo_ns(), common.election_timeout.hi_ns(), nodes);
-                let detection_ms = (first_ns / NS_PER_MS).next_multiple_of(10);
-                store.options.insert("detection-time".into(), format!("{detection_ms}ms").into());
-                store.options.extend(can_all_adapt.then(|| ("adaptive-timeout".into(), true.into())));
-            }
-        }
-        Ok(())
+        Ok(caveats)
     }
 
     /// Kills the aggregator, and with `--survive` further nodes at the same moment.
-    fn add_failure(&mut self) -> Result<(), Usage> {
-        let trials = self.trials()?;
+    fn add_failure(&mut self, stores: &[Store]) -> Result<(), Usage> {
+        let trials = self.trials(stores)?;
         let plan = &trials[0].plan;
         let Some(job) = plan.job().filter(|_| !self.has("fault") && !self.has("availability")) else {
             return Ok(());
@@ -323,10 +302,6 @@ impl Design<'_> {
         self.default_to("fault", faults);
         Ok(())
     }
-}
-
-fn backend(store: &Store) -> &'static Description {
-    description_of(&show_value(&store.options["backend"]))
 }
 
 /// Returns the size of the model at `path`, rounded up to whole parameters.

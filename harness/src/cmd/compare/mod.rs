@@ -2,6 +2,7 @@
 
 mod describe;
 mod design;
+mod scan;
 
 use std::io::{self, Write as _};
 

@@ -8,6 +8,7 @@ use support::options::{
 use workloads::federated::{Client, Clients, Config, EngineKind, Profile};
 
 use crate::client;
+use super::scope::{Exceptions, Scope};
 use crate::exit::Usage;
 use crate::plan::workload::federated::check_client;
 use crate::plan::{PlacementKind, workers_of};
@@ -28,6 +29,12 @@ pub const TRAINING_OPTIONS: [&str; 10] = [
     "batch-size",
     "lr",
     "momentum",
+];
+
+/// The options that decide how the job uses its store. All others of [`OPTIONS`] belong to the job.
+pub(super) const SCOPES: Exceptions = &[
+    (Scope::Shared, &["stateless", "wait-for-put", "no-reuse"]),
+    (Scope::Store, &["profile", "random-holders"]),
 ];
 
 /// The options of `--workload federated`.

@@ -1,15 +1,56 @@
-//! The options of each workload, and the options that repeat a trial. No I/O.
+//! The options of each workload, the options that repeat a trial, and their scopes. No I/O.
 
 pub mod elections;
 pub mod federated;
 pub mod flower;
 pub mod kv;
+mod scope;
 
+use replication::backend::backends;
+use replication::config::COMMON_OPTIONS;
+pub use scope::{Exceptions, Scope};
 use support::options::{Argument, word};
 
 use super::{Durability, Trial, WorkloadPlan};
 use crate::inventory::{Inventory, Source};
 use crate::shell;
+
+/// The options of [`COMMON_OPTIONS`] that make up a store's design. All others are shared. Each store derives its
+/// `election-timeout` from the shared `detection-time`, and its `min-voters` from its kind of quorum.
+const COMMON_SCOPES: Exceptions =
+    &[(Scope::Store, &["election-timeout", "payload", "replicas", "delivery", "fan-out", "min-voters"])];
+
+/// The options of the cluster, which are in no table. All others belong to the job.
+const CLUSTER_SCOPES: Exceptions = &[
+    (Scope::Shared, &["durability", "detection-time"]),
+    (Scope::Store, &["backend", "survive", "suitability"]),
+    (Scope::Incidental, &["seed", "out", "capture", "network", "learning-port", "replication-port"]),
+    (Scope::Incidental, &["host-program", "ssh-config", "launcher"]),
+];
+
+/// The options whose scope is not that of their table.
+pub const EXCEPTIONS: [Exceptions; 3] = [COMMON_SCOPES, CLUSTER_SCOPES, federated::SCOPES];
+
+/// Returns the scope of an option of `harness run`. A new option has that of its table, and otherwise belongs to the
+/// job, so no comparison can overlook it.
+#[must_use]
+pub fn scope_of(option: &str) -> Scope {
+    if let Some((scope, _)) = EXCEPTIONS.into_iter().flatten().find(|(_, names)| names.contains(&option)) {
+        *scope
+    } else if COMMON_OPTIONS.options.iter().any(|common| common.name == option) {
+        Scope::Shared
+    } else if is_backend_flag(option) {
+        Scope::Store
+    } else {
+        Scope::Job
+    }
+}
+
+/// Returns whether only some backends have `option`.
+#[must_use]
+pub fn is_backend_flag(option: &str) -> bool {
+    backends().iter().flat_map(|backend| backend.description.flags).any(|flag| flag.name == option)
+}
 
 impl Trial {
     /// Returns the command that repeats the trial.

@@ -1,0 +1,64 @@
+//! `--vary`: the points at which `compare` repeats its comparison.
+
+use schema::exit::Usage;
+use schema::experiment::{Definition, Options, Point, Setting};
+
+use crate::cli::CompareArgs;
+use crate::experiment::options::parse_values;
+
+/// Returns the setting that has a point for each combination of the varied values.
+pub(super) fn setting(args: &CompareArgs) -> Result<Setting, Usage> {
+    let mut definition =
+        Definition { name: "compare".into(), stores: args.stores.clone(), ..Definition::default() };
+    for text in &args.vary {
+        let refuse = |problem: &str, remedy: &str| Err(Usage::option("--vary", text, problem, remedy));
+        let Some((option, values)) = text.trim_start_matches('-').split_once('=') else {
+            return refuse("expected OPTION=VALUE,VALUE", "use for example --vary nodes=10,30");
+        };
+        if option == "backend" {
+            return refuse("backends are compared anyway", "name them as in `compare raft gossip`");
+        }
+        if is_given(args, option) {
+            return refuse(&format!("another argument sets --{option} too"), "leave one of them out");
+        }
+
+        let mut values = parse_values(option, values);
+        for value in &mut values {
+            if let Some(trimmed) = value.as_str().map(str::trim) {
+                *value = trimmed.into();
+            }
+        }
+        definition.settings[0].vary.entry(option.into()).or_default().extend(values);
+    }
+
+    // This limits the number of points, before any is built.
+    definition.check().map_err(|error| Usage(format!("--vary: {error}")))?;
+    Ok(definition.settings.remove(0))
+}
+
+fn is_given(args: &CompareArgs, option: &str) -> bool {
+    let mut tables = args.stores.iter().map(|store| &store.options).chain([&args.run.options]);
+    tables.any(|options| options.contains_key(option))
+        || option == "parameter-bytes" && args.model.is_some()
+        || option == "placement" && args.simulate
+}
+
+/// Replaces the varied values of `setting` by `points`, which have all their options. Returns the options that they
+/// share, and the setting with the others.
+pub(super) fn with_points(mut setting: Setting, mut points: Vec<Point>) -> (Options, Setting) {
+    setting.scans = std::mem::take(&mut setting.vary).into_keys().collect();
+
+    let mut common = points[0].options.clone();
+    common.retain(|option, value| {
+        let is_scanned = setting.scans.iter().any(|scanned| scanned == option);
+        !is_scanned && points.iter().all(|point| point.options.get(option) == Some(value))
+    });
+    for point in &mut points {
+        point.options.retain(|option, _| !common.contains_key(option));
+    }
+
+    if !setting.scans.is_empty() {
+        setting.points = points;
+    }
+    (common, setting)
+}
