@@ -64,7 +64,7 @@ pub enum Error {
 
 /// Refuses a checkpoint that is known to have at least `bytes`, before they are read.
 pub(crate) fn check_size(bytes: u64) -> Result<(), Error> {
-    let limit = replication::MAX_CHECKPOINT_BYTES;
+    let limit = replication::checkpoint::MAX_CHECKPOINT_BYTES;
     if bytes > limit { Err(Error::TooLarge { limit }) } else { Ok(()) }
 }
 

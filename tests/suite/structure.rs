@@ -132,7 +132,23 @@ fn sibling_files_have_no_import_cycles() {
 
 #[test]
 fn each_layer_of_replication_uses_only_earlier_ones() {
-    let layers = ["checkpoint", "error", "event", "acknowledged", "net", "blobs", "guarantees", "status", "checkpoint_store", "config", "protocol", "store", "backend", "node", "testkit"];
+    let layers = [
+        "checkpoint",
+        "error",
+        "event",
+        "acknowledged",
+        "net",
+        "blobs",
+        "guarantees",
+        "status",
+        "checkpoint_store",
+        "config",
+        "protocol",
+        "store",
+        "backend",
+        "node",
+        "testkit",
+    ];
     let uses = uses_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../replication/src"), "crate");
     for (at, layer) in layers.iter().enumerate() {
         let later: Vec<_> =

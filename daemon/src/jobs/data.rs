@@ -1,8 +1,10 @@
 //! Gets the data that a job's records refer to.
 
+use replication::blobs::PinnedBlob;
+use replication::checkpoint::HeldCheckpoint;
 use replication::{
-    CheckpointId, CheckpointStore, CheckpointStoreExt as _, Epoch, HeldCheckpoint, Node, NodeId, PinnedBlob,
-    Query, Record, Slot, StoreError,
+    CheckpointId, CheckpointStore, CheckpointStoreExt as _, Epoch, Node, NodeId, Query, Record, Slot,
+    StoreError,
 };
 
 use super::copies::Census;

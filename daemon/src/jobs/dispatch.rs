@@ -3,14 +3,14 @@
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use replication::NodeId;
-use replication::net::transport::{Frame, Handler, Refusal};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+use transport::{Frame, Handler, Refusal};
 
 use super::leader::Leader;
 use super::{JobStatus, Jobs, REQUEST_TAG, Request, copies};
-use crate::rpc::{self, Reply, reply};
 use crate::Error;
+use crate::rpc::{self, Reply, reply};
 
 impl Jobs {
     async fn answer(&self, from: NodeId, request: Request) -> Reply {

@@ -69,8 +69,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use replication::{AnyStore, CheckpointId, Digest, Epoch, Node, NodeId, Receipt, Timers};
+use replication::net::Timers;
+use replication::{AnyStore, CheckpointId, Digest, Epoch, Node, NodeId, Receipt};
 use tokio::sync::{Notify, watch};
 
 pub use self::backlog::{Lag, Saved};

@@ -1,6 +1,7 @@
 //! What the job services of different hosts ask each other. This module does no I/O.
 
-use replication::{BlobRef, Digest};
+use replication::Digest;
+use replication::blobs::BlobRef;
 use serde::{Deserialize, Serialize};
 
 use super::lease::Claims;

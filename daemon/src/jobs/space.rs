@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use replication::blobs::storage::RESERVED_BYTES;
-use replication::{CheckpointStoreExt as _, Digest, NodeId, RETAIN_KEY};
+use replication::checkpoint::RETAIN_KEY;
+use replication::{CheckpointStoreExt as _, Digest, NodeId};
+use storage::RESERVED_BYTES;
 use tokio::time::timeout;
 
 use super::{JobName, Jobs, REQUEST_TAG, Request, queue};

@@ -1,7 +1,8 @@
 //! Stores a job's checkpoints and changes its catalog, through the leader.
 
 use bytes::Bytes;
-use replication::{Epoch, PinnedBlob};
+use replication::Epoch;
+use replication::blobs::PinnedBlob;
 use tokio::time::Instant;
 
 use super::backlog::Upload;

@@ -5,10 +5,11 @@ use std::fs;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::meter::field_bytes;
@@ -210,7 +211,7 @@ impl Watch {
         thread::spawn(move || {
             while let Some(readings) = watched.upgrade() {
                 let bits = throttled_bits(root);
-                readings.lock().unwrap_or_else(PoisonError::into_inner).note(bits);
+                readings.lock().note(bits);
                 thread::sleep(THROTTLING_INTERVAL);
             }
         });
@@ -221,7 +222,7 @@ impl Watch {
     #[must_use]
     pub fn note(&self, board: &Board) -> bool {
         let Some(readings) = &self.0 else { return board.is_throttled() };
-        let mut readings = readings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readings = readings.lock();
         readings.note(board.throttled_bits);
         readings.is_throttled
     }

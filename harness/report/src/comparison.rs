@@ -97,11 +97,14 @@ fn axes(setting: &Setting, comparisons: &[Comparison]) -> Vec<Axis> {
         let resolved = comparisons
             .iter()
             .map(|it| it.cells.iter().find_map(|cell| cell.resolved?.get(option).map(String::from)));
-        let axis = Axis::of(option, written.collect(), resolved.collect())?;
+        let mut axis = Axis::of(option, written.collect(), resolved.collect())?;
 
         // The author of named points has also named what they vary.
         let is_named = setting.scans.is_empty() && !setting.vary.contains_key(option);
-        Some(if is_named { Axis { name: setting.name.to_lowercase(), ..axis } } else { axis })
+        if is_named {
+            axis.name = setting.name.to_lowercase();
+        }
+        Some(axis)
     };
     options.into_iter().filter(|option| setting.is_scanned(option)).filter_map(axis).collect()
 }

@@ -4,10 +4,11 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use common::child::tie_to_parent;
 use common::flower::default_python;
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use workloads::federated::{Client, Interpreter};
 
@@ -26,14 +27,15 @@ static STARTED: Mutex<Vec<(Client, Arc<Interpreter>)>> = Mutex::new(Vec::new());
 /// # Errors
 /// If the file cannot be read, or Python cannot be started.
 pub fn interpreter(client: &Client, placement: PlacementKind) -> Result<Arc<Interpreter>, Usage> {
-    let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started = STARTED.lock();
     if let Some((_, interpreter)) = started.iter().find(|(other, _)| other == client) {
         return Ok(interpreter.clone());
     }
 
     let refuse =
         |problem: &dyn Display, remedy| Usage::option("--client", client.file.display(), problem, remedy);
-    let source = files::text(&client.file).map_err(|error| refuse(&error, "name a Python file in UTF-8"))?;
+    let source =
+        common::text::read(&client.file).map_err(|error| refuse(&error, "name a Python file in UTF-8"))?;
     if source.len() > MAX_SOURCE_BYTES {
         let problem = format!("it has more than {MAX_SOURCE_BYTES} bytes");
         return Err(refuse(&problem, "move some of it into a module, and import that"));

@@ -1,9 +1,9 @@
 //! Options that list the remote hosts and how to reach them.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
+use parking_lot::Mutex;
 use schema::exit::Usage;
 use schema::inventory::{DEFAULT_PROGRAM, Inventory, Launcher, Source};
 
@@ -54,7 +54,7 @@ impl HostArgs {
     pub(super) fn read(&self, source: Source) -> Result<Inventory, Usage> {
         // An experiment plans hundreds of runs, and listing the hosts can start Ansible.
         static LISTED: Mutex<Option<(HostArgs, Inventory)>> = Mutex::new(None);
-        let mut listed = LISTED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listed = LISTED.lock();
         if let Some((_, inventory)) = listed.as_ref().filter(|(args, _)| args == self) {
             return Ok(inventory.clone());
         }

@@ -1,7 +1,6 @@
 //! `harness experiment`: loads an experiment by name, file or folder, and runs its trials.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
@@ -12,7 +11,7 @@ use report::{Report, Table, load};
 use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings, printable};
 use schema::experiment::{DEFINITION, Definition, RESOLVED, show_value};
 use schema::plan::options::{Scope, scope_of};
-use schema::shell::program;
+use schema::shell::{self, program};
 use schema::units::show_ns;
 
 use super::run::build_warnings;
@@ -62,7 +61,7 @@ impl ExperimentShowArgs {
             let remedy = "leave out --set, --only, --repetitions and --seed, or start a new experiment";
             return Err(Usage::option("experiment", &self.source, "it was already started", remedy));
         }
-        let mut manifest = Manifest::read(dir)?;
+        let manifest = Manifest::read(dir)?;
         let definition = load::definition(dir)?;
 
         let references = References::of_experiment(&definition, &manifest.folder);
@@ -151,7 +150,7 @@ fn start(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
 }
 
 fn resume(args: &ExperimentRunArgs, dir: &Path) -> anyhow::Result<Exit> {
-    let manifest = Manifest::read(dir)?;
+    let mut manifest = Manifest::read(dir)?;
     if let Some(part) = args.part.filter(|part| manifest.part != Some(*part)) {
         let problem = format!("{} was started without it", dir.display());
         return Err(Usage::option("--part", part, problem, "leave it out, or start a new experiment").into());

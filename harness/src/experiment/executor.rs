@@ -177,7 +177,8 @@ impl Launcher {
 /// Returns what the run whose results folder is in `out` really ran with, if it got that far.
 fn resolved_in(out: &Path) -> Option<Resolved> {
     let results = fs::read_dir(out).ok()?.next()?.ok()?.path();
-    let manifest: Value = serde_json::from_slice(&files::bytes(&results.join("manifest.json")).ok()?).ok()?;
+    let text = common::text::read(&results.join("manifest.json")).ok()?;
+    let manifest: Value = serde_json::from_str(&text).ok()?;
     Resolved::deserialize(&manifest["resolved"]).ok()
 }
 

@@ -6,7 +6,6 @@ use controller::host::machine::{Machine, Program};
 use controller::record::{ManifestFile, Outcome, OwnerGuard, make_folder};
 use controller::run::Stop;
 use files::write_whole;
-use files::write_whole;
 use node::clock;
 use report::load;
 use schema::exit::{Usage, print_warning};

@@ -192,7 +192,7 @@ impl Blobs {
             chunks.push((Chunk { digest, bytes, anchor: [0; 4] }, u64::from_be_bytes(offset)));
         }
 
-        let mut index = Index::recovered(storage.chunks().len(), chunks, blobs, Instant::now());
+        let mut index = Index::recovered(storage.chunks().length_bytes(), chunks, blobs, Instant::now());
         let promises = storage.load(PROMISES)?.into_iter().map(|(key, _)| storage.decode(&key));
         let fallbacks = storage.load(FALLBACKS)?.into_iter().map(|(_, record)| storage.decode(&record));
         index.restore(promises.collect::<Result<_, _>>()?, fallbacks.collect::<Result<_, _>>()?);

@@ -166,7 +166,7 @@ impl ChunkFile {
     }
 
     /// Length of the file in bytes, holes included.
-    pub fn len(&self) -> u64 {
+    pub fn length_bytes(&self) -> u64 {
         *self.length.lock()
     }
 
@@ -348,13 +348,13 @@ impl ChunkFile {
     /// Shortens the file to `end()`, the offset from which nothing is in use. No write runs between that call
     /// and the truncation, so the caller need not hold a lock, which could stay locked on a frozen disk.
     pub fn truncate(&self, end: impl Fn() -> u64) {
-        if end() >= self.len() {
+        if end() >= self.length_bytes() {
             return;
         }
         let unwritable = self.unwritable.write();
         let _running = self.begin();
         let bytes = end();
-        if unwritable.is_some() || bytes >= self.len() {
+        if unwritable.is_some() || bytes >= self.length_bytes() {
             return;
         }
         let truncated = match &self.backing {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use replication::AnyStore;
+use replication::Blob;
 use replication::config::Exchange;
 use transport::Transport;
-use replication::blobs::Blob;
 
 use super::config::Config;
 use super::event::Events;

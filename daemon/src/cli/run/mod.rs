@@ -259,7 +259,7 @@ impl Runner {
     }
 
     /// Takes the folder for this `run`, and kills what an earlier one has left running.
-    async fn self.lock() -> anyhow::Result<Lock> {
+    async fn lock(&self) -> anyhow::Result<Lock> {
         let in_use =
             || self.refuse("another `run` uses it; give each its own folder, also on a shared file system");
         if self.dir.is_locked() {

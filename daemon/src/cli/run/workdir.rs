@@ -128,7 +128,7 @@ impl Workdir {
     }
 
     /// Creates the folder and locks it. The error is `WouldBlock` if another `run` has the lock.
-    pub(super) fn self.lock() -> io::Result<Lock> {
+    pub(super) fn lock(&self) -> io::Result<Lock> {
         create_own_dir(&self.path)?;
         let file = private::open(&self.owner_file, File::options().create(true).append(true))?;
         file.try_lock()?;

@@ -6,10 +6,12 @@ mod nodes;
 mod outbox;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use replication::{Blobs, NodeId, PinnedBlob};
+use parking_lot::Mutex;
+use replication::NodeId;
+use replication::blobs::{Blobs, PinnedBlob};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -26,8 +28,8 @@ use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{FromPython, ToPython};
 use super::sharing::Sharing;
 use super::{Event, inputs};
-use crate::jobs::{Fence, Release};
 use crate::Error;
+use crate::jobs::{Fence, Release};
 
 /// How often the hosts are asked for the free space on their disks.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);

@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{NodeId, Timers};
+use replication::NodeId;
+use replication::net::Timers;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use replication::{BlobRef, NodeId, PinnedBlob, Transfer};
+use replication::NodeId;
+use replication::blobs::{BlobRef, PinnedBlob, Transfer};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::task::{AbortHandle, JoinSet};

@@ -5,7 +5,8 @@ use node::board::Board;
 use node::clock;
 use node::control::controller_end::Incoming;
 use node::control::{Captured, FromNode, Impair, Lifecycle, NodeEvent, Signal, Start, ToNode, VERSION};
-use replication::{NodeId, StoreEvent};
+use replication::NodeId;
+use replication::event::StoreEvent;
 use tokio::time::Instant;
 
 use super::{Controller, Step};

@@ -47,14 +47,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{self, PathBuf};
 use std::time::Duration;
-use std::{fmt, fs};
 
 use anyhow::Context as _;
 use node::clock;
 use node::control::ToNode;
 use node::control::controller_end::Links;
 use replication::NodeId;
-use replication::net::transport::identity::CLIENT;
 use schema::identity::Identity;
 use schema::plan::{PlacementKind, Trial};
 use schema::results::{MODEL, QuorumLoss};

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use node::control::node_end::{self, Command, Outbox};
-use node::control::{FromNode, HeldCheckpoint, Lifecycle, NodeEvent, Start, Status, VERSION};
-use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot, StoreEvent};
+use node::control::{HeldCheckpoint, Lifecycle, NodeEvent, Start, Status};
+use replication::event::StoreEvent;
+use replication::{CheckpointId, Digest, Epoch, Guarantee, Phase, Slot};
 use schema::plan::Durability;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::Barrier;
@@ -320,6 +321,7 @@ async fn run(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     let setup = Setup {
         resumed_from: None,
         rounds_before: 0,
+        dataset: None,
         trial: Trial {
             plan,
             durability: Durability::Memory,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use node::control::NodeEvent;
 use replication::NodeId;
-use replication::store::settings::Shortfall;
+use replication::protocol::Shortfall;
 use serde::Serialize;
 
 use super::Controller;

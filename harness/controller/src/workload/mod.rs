@@ -43,7 +43,9 @@ pub fn run(
     // Boxed, so that the future is compiled once here and not in every crate that awaits it.
     Box::pin(async move {
         let summary: Box<dyn AnySummary> = match setup.trial.plan.workload.clone() {
-            WorkloadPlan::Federated(job) => Box::new(federated::run(setup, job, progress, stops).await?),
+            WorkloadPlan::Federated(job) => {
+                Box::new(Box::pin(federated::run(setup, job, progress, stops)).await?)
+            }
             #[cfg(not(feature = "flower"))]
             WorkloadPlan::Flower(_) => return Err(node::workload::without_flower().into()),
             #[cfg(feature = "flower")]

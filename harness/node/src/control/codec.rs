@@ -199,6 +199,9 @@ mod tests {
             peers: vec![NodeId(3)],
             entry: Entry::Replaces { node: NodeId(2), device: NodeId(1) },
             model: Some("out/run/model.safetensors".into()),
+            spool: Some("out/run/models".into()),
+            sends_test_examples: true,
+            client_source: Some("import numpy\n".into()),
         };
         let orders = vec![
             ToNode::Start(Box::new(start)),

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use replication::store::settings::CommonOptions;
-use replication::{NodeId, Payload, Settings};
+use replication::config::CommonOptions;
+use replication::config::Payload;
+use replication::{NodeId, Settings};
 use serde::{Deserialize, Serialize};
 
 use super::inputs::Inputs;

@@ -9,15 +9,14 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::federated::learner::LearnerError;
 use crate::federated::trainer::lower_priority;
-use crate::lock;
 
 const HOST: &str = include_str!("host.py");
 
@@ -64,7 +63,7 @@ impl Interpreter {
 
     /// Begins a job, unless it is the current one, and returns its initial parameters. Precedes all other calls.
     pub(super) fn initial(&self, partitions: usize, seed: u64) -> Result<Bytes, LearnerError> {
-        let mut initial = lock(&self.initial);
+        let mut initial = self.initial.lock();
         if let Some((.., known)) = initial.as_ref().filter(|it| (it.0, it.1) == (partitions, seed)) {
             return Ok(known.clone());
         }
@@ -83,7 +82,7 @@ impl Interpreter {
         request: &Value,
         parameters: &[u8],
     ) -> Result<(T, Bytes), LearnerError> {
-        let mut process = lock(&self.process);
+        let mut process = self.process.lock();
         let Ok((reply, parameters)) = process.exchange(request.clone(), parameters) else {
             let status = process.end().map_err(LearnerError::of)?;
             return Err(LearnerError(format!("Python has exited without an exception ({status})")));

@@ -7,8 +7,8 @@ use support::options::{
 };
 use workloads::federated::{Client, Clients, Config, EngineKind, Profile};
 
-use crate::client;
 use super::scope::{Exceptions, Scope};
+use crate::client;
 use crate::exit::Usage;
 use crate::plan::workload::federated::check_client;
 use crate::plan::{PlacementKind, workers_of};

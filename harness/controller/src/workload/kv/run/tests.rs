@@ -100,6 +100,7 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
     let setup = Setup {
         resumed_from: None,
         rounds_before: 0,
+        dataset: None,
         trial: Trial {
             plan,
             durability: Durability::Disk { dir: None },
