@@ -15,12 +15,9 @@ pub(crate) const COLUMNS: &str = "series,at,quantity,unit,value,low,high,samples
 /// A row of a report's CSV file.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Datum {
-    #[serde(with = "common::cell")]
     pub(crate) series: String,
     /// The value on the horizontal axis, or the name of a point.
-    #[serde(with = "common::cell")]
     pub(crate) at: String,
-    #[serde(with = "common::cell")]
     pub(crate) quantity: String,
     pub(crate) unit: &'static str,
     pub(crate) value: f64,
@@ -90,7 +87,8 @@ pub(crate) fn csv(rows: &[Datum]) -> Vec<u8> {
 
     for Datum { series, at, quantity, unit, value, low, high, samples, coordinates } in rows {
         let places = Vec::from_iter(axes.iter().map(|axis| coordinates.get(*axis).map(f64::to_string)));
-        let fields = (series, at, quantity, unit, value, low, high, samples, places);
+        let names = [series, at, quantity].map(|name| common::cell::escape(name));
+        let fields = (names, unit, value, low, high, samples, places);
         writer.serialize(fields).expect("a row has only plain fields");
     }
     writer.into_inner().expect("writing to memory cannot fail")
