@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, book, wheel, criterion, docker]
+        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, book, wheel, criterion, cifar10]
         include:
           # All other jobs use a fixed version of Rust.
           - {step: test, rust: stable}
