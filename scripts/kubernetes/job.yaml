@@ -13,8 +13,9 @@ spec:
   parallelism: 2
   # Two pods must not run with the same key.
   podReplacementPolicy: Failed
-  # A pod counts as failed only after `run` has tried the command three times.
-  backoffLimit: 2
+  # With cgroup v2, running out of memory kills `run` together with the command, so only a new pod can try again. After other
+  # failures, `run` first tries three times by itself.
+  backoffLimit: 8
   podFailurePolicy:
     rules:
       # Evicted, preempted, or on a node that is gone.
@@ -23,9 +24,6 @@ spec:
       # Deleted: `run` exits with 143 after SIGTERM.
       - action: Ignore
         onExitCodes: {containerName: trainer, operator: In, values: [143]}
-      # Killed. With cgroup v2, running out of memory kills `run` together with the command, so only a new pod can try again.
-      - action: Ignore
-        onExitCodes: {containerName: trainer, operator: In, values: [137]}
   template:
     metadata:
       labels: {app: checkpoint-store, role: trainer}
