@@ -445,7 +445,7 @@ fn a_node_without_a_controller_sends_hello_and_exits() {
     let dir = tempfile::tempdir().unwrap();
     let printed = harness(dir.path(), &["node"]);
     assert_eq!(printed.code, 0, "{}", printed.err);
-    assert!(printed.out.starts_with("{\"type\":\"hello\",\"version\":3,"), "{}", printed.out);
+    assert!(printed.out.starts_with("{\"type\":\"hello\",\"version\":4,"), "{}", printed.out);
 }
 
 #[test]

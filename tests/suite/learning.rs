@@ -83,7 +83,15 @@ fn every_accuracy_on_synthetic_data_says_so() {
     let read = |name: &str| std::fs::read_to_string(dir.path().join("report").join(name)).unwrap();
     assert!(read("summary.csv").contains(",accuracy (synthetic),"));
     assert!(read("report.md").contains("Accuracy (synthetic) against time"));
-    assert!(read("index.html").contains("% (synthetic)"));
+    assert!(read("index.html").contains("Accuracy (synthetic) against time"));
+    assert!(read("details.html").contains("% (synthetic)"));
+
+    let scan = "compare raft gossip --simulate --vary nodes=3,4 --rounds 1 --repetitions 1 --out scan \
+                --examples-per-node 32 --test-examples-per-node 32";
+    let printed = harness(dir.path(), &Vec::from_iter(scan.split(' ')));
+    assert!(printed.out.contains("% (synthetic)"), "{}{}", printed.out, printed.err);
+    assert_eq!(harness(dir.path(), &["report", "scan", "--out", "report"]).code, 0);
+    assert!(read("index.html").contains(">Accuracy (synthetic)</text>"));
 }
 
 /// Nodes 1 to 3 complete the job first, but their aggregator dies with the model. Nodes 4 and 5 need minutes more.

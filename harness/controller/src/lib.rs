@@ -11,6 +11,7 @@
 //!   place      where nodes run: processes, network namespaces, remote hosts, a simulation
 //!   host       reaching and checking machines
 //!   data       downloading and splitting CIFAR-10
+//!   client     loading a user's Python client
 //! ```
 //!
 //! This crate learns about a run only from the events that the nodes report. It does not know how a
@@ -18,6 +19,7 @@
 //! affects measurements belongs in [`node`].
 
 pub mod check;
+pub mod client;
 pub mod cluster;
 pub mod data;
 pub mod host;

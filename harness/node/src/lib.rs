@@ -9,6 +9,7 @@
 //!   kv                the clients of a key-value store or a leaderboard
 //!   link              the route between each pair of nodes
 //!   histogram         HDR histograms of latencies
+//!   client            a user's Python client
 //!   spool             the models that wait for their evaluation
 //!   simulation        all nodes in this process, in virtual time
 //! ```
@@ -19,6 +20,7 @@
 pub mod agent;
 pub mod board;
 pub mod capture;
+pub mod client;
 pub mod clock;
 pub mod control;
 pub mod flower_memory;

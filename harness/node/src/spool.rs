@@ -12,21 +12,13 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use replication::{Blob, Digest, NodeId};
-use serde::{Deserialize, Serialize};
 
+use crate::control::Piece;
 use crate::control::codec::MAX_LINE_BYTES;
 use crate::meter;
 
 /// Leaves room for base64 in a line of the control protocol.
 const PIECE_BYTES: usize = MAX_LINE_BYTES / 2;
-
-/// A part of a file, on its way from a remote host to the controller's spool.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Piece {
-    name: String,
-    offset: u64,
-    base64: String,
-}
 
 /// Splits the file `name`, which has the content `bytes`.
 pub(crate) fn pieces<'a>(name: &'a str, bytes: &'a [u8]) -> impl Iterator<Item = Piece> + 'a {

@@ -4,7 +4,6 @@
 //!   plan, fault, link, inventory   the description of a run
 //!   experiment                     the description of many runs, and their table
 //!   control, identity              the controller's commands to a node, and the node's credentials
-//!   client                         the Python of a user's client, without which its model's size is unknown
 //!   rows, table, results           the tables and summaries of a results folder
 //!   units, shell, exit             the notation of quantities and commands, usage errors and exit codes
 //! ```
@@ -12,7 +11,6 @@
 //! This crate does not start nodes or execute runs. Release builds do not optimise it, so code whose speed
 //! affects measurements belongs in `node`.
 
-pub mod client;
 pub mod control;
 #[cfg(any(test, feature = "example"))]
 pub mod example;

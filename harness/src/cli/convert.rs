@@ -3,12 +3,14 @@
 
 use std::path::Path;
 
+use controller::client::ClientSpec;
+use parking_lot::Mutex;
 use replication::config::StorageMedium;
 use schema::exit::Usage;
 use schema::fault::replay::{self, Replay};
 use schema::inventory::Inventory;
 use schema::link::{self, Link, Topology};
-use schema::plan::options::federated::ClientContext;
+use schema::plan::options::federated::set_model_size;
 use schema::plan::{self, Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::resources::Override;
 use schema::units::show_ns;
@@ -61,20 +63,18 @@ impl RunArgs {
     /// # Errors
     /// Returns the first invalid option, with a remedy.
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
+        self.to_trial_with(random_seed, remembered_model_bytes)
+    }
+
+    /// Like [`to_trial`](Self::to_trial), but asks `model_bytes` for the size of a client's model.
+    pub(crate) fn to_trial_with(
+        &self,
+        random_seed: u64,
+        model_bytes: impl FnOnce(ClientSpec) -> Result<u64, Usage>,
+    ) -> Result<Trial, Usage> {
         let placement = self.cluster.placement;
-        plan::validate_nodes(self.nodes(), placement)?;
-        let partitions = self.nodes() + self.newcomers();
-        let client = ClientContext {
-            folder: &self.folder,
-            partitions,
-            seed: self.cluster.seed.unwrap_or(random_seed),
-        };
-        let mut workload = self.workload.to_plan(
-            self.cluster.store.backend.description(),
-            self.nodes(),
-            placement,
-            client,
-        )?;
+        let mut workload =
+            self.workload.to_plan(self.cluster.store.backend.description(), self.nodes(), placement)?;
         workload.resolve_paths(&self.folder, placement);
 
         if let Some(file) = self.workload.cluster_file()
@@ -82,6 +82,18 @@ impl RunArgs {
         {
             let problem = "nodes in network namespaces cannot be reached from outside";
             return Err(Usage::option("--cluster", file.display(), problem, "use --placement process"));
+        }
+
+        let given = &self.workload.options.values;
+        if let WorkloadPlan::Federated(job) = &mut workload
+            && let Some(client) = job.client.clone()
+            && !given.contains("parameter-bytes")
+        {
+            plan::validate_nodes(self.nodes(), placement)?;
+            let partitions = (self.nodes() + self.newcomers()) as usize;
+            let seed = self.cluster.seed.unwrap_or(random_seed);
+            let bytes = model_bytes(ClientSpec { client, placement, partitions, seed })?;
+            set_model_size(job, bytes, given, self.nodes());
         }
         self.trial_of(workload, random_seed).map_err(|error| self.blame_trace(error))
     }
@@ -226,4 +238,18 @@ impl RunArgs {
         }
         Ok(Durability::Memory)
     }
+}
+
+/// Returns the size of a client's model. Loading it takes seconds, and an experiment plans each job many times.
+fn remembered_model_bytes(spec: ClientSpec) -> Result<u64, Usage> {
+    static SIZES: Mutex<Vec<(ClientSpec, Result<u64, Usage>)>> = Mutex::new(Vec::new());
+
+    let mut sizes = SIZES.lock();
+    if let Some((_, size)) = sizes.iter().find(|(known, _)| *known == spec) {
+        return size.clone();
+    }
+
+    let size = spec.load().map(|clients| clients.model_bytes());
+    sizes.push((spec, size.clone()));
+    size
 }

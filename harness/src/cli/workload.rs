@@ -79,15 +79,12 @@ impl WorkloadArgs {
         backend: &Description,
         nodes: u64,
         placement: PlacementKind,
-        client: federated::ClientContext,
     ) -> Result<WorkloadPlan, Usage> {
         self.reject_foreign_options()?;
 
         let given = &self.options.values;
         Ok(match self.kind {
-            WorkloadArg::Federated => {
-                WorkloadPlan::Federated(federated::settings(given, nodes, placement, client)?)
-            }
+            WorkloadArg::Federated => WorkloadPlan::Federated(federated::settings(given, nodes, placement)?),
             WorkloadArg::Flower => WorkloadPlan::Flower(flower::settings(given, placement)?),
             WorkloadArg::Kv => WorkloadPlan::Service(kv::settings(&kv::OPTIONS, given, backend)?),
             WorkloadArg::Leaderboard => {

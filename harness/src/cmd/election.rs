@@ -6,5 +6,5 @@ use super::run::{random_seed, start};
 use crate::cli::ElectionArgs;
 
 pub(super) fn run(args: &ElectionArgs) -> anyhow::Result<Exit> {
-    start(args.to_trial(random_seed())?, None, None, &args.cluster)
+    start(args.to_trial(random_seed())?, None, None, None, &args.cluster)
 }

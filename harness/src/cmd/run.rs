@@ -3,12 +3,14 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
 
+use controller::client;
 use controller::data::Dataset;
 use controller::progress::Progress;
 use controller::record::{Outcome, OwnerGuard};
 use controller::run::Setup;
 use controller::store::resume::Earlier;
 use controller::workload;
+use node::client::Clients;
 use node::kv::cluster::AddressFile;
 use node::simulation;
 use schema::exit::{Exit, print_error, print_warnings};
@@ -40,6 +42,7 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
     let store_dir = args.cluster.store_dir.as_deref();
     let earlier = args.resume.as_deref().map(|dir| Earlier::read(dir, store_dir)).transpose()?;
 
+    let mut clients = None;
     let trial = if let Some(earlier) = &earlier {
         References::of_earlier(earlier, store_dir).approve(&earlier.dir, args.trust)?;
         args.amend(earlier.trial.clone(), &words)?
@@ -50,21 +53,25 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
         let here = std::env::current_dir().unwrap_or_default();
         let args = args.clone().relative_to(&here).with_hosts()?;
         print_warnings(&args.warnings);
-        args.to_trial(random_seed())?
+        args.to_trial_with(random_seed(), |spec| Ok(clients.insert(spec.load()?).model_bytes()))?
     };
-    start(trial, earlier, args.workload.cluster_file().map(PathBuf::from), &args.cluster)
+    start(trial, earlier, clients, args.workload.cluster_file().map(PathBuf::from), &args.cluster)
 }
 
 /// Checks this machine, runs `trial` and prints the summary. `earlier` is the run being resumed, if any.
-/// Connection details for external clients are written to the file `cluster`.
+/// `clients` are the user's, if planning has loaded them. Connection details for external
+/// clients are written to the file `cluster`.
 pub(super) fn start(
     trial: Trial,
     earlier: Option<Earlier>,
+    clients: Option<Clients>,
     cluster: Option<PathBuf>,
     args: &ClusterArgs,
 ) -> anyhow::Result<Exit> {
     let dataset = preflight::check(&trial)?;
     cluster.as_deref().map(AddressFile::check).transpose()?;
+    let clients = client::prepare(&trial.plan, clients)?;
+
     let rounds = trial.plan.job().map_or(0, |job| job.rounds);
     let progress = Progress::new(rounds, args.quiet);
     announce(&trial, dataset, &progress);
@@ -74,6 +81,7 @@ pub(super) fn start(
         rounds_before: earlier.as_ref().map_or(0, |earlier| earlier.rounds),
         resumed_from: earlier.map(|earlier| earlier.dir),
         dataset,
+        clients,
         ..Setup::new(trial, shell::own_command())
     };
     let seed = setup.trial.plan.seed();

@@ -7,8 +7,8 @@ use super::train::{Engine, EngineError};
 /// Creates an engine.
 ///
 /// # Errors
-/// Returns [`EngineError::Unavailable`] for an engine that does not train the built-in model, and for [`EngineKind::Torch`] in a build
-/// without the feature `torch`.
+/// Returns [`EngineError::Unavailable`] for an engine that does not train the built-in model, and for
+/// [`EngineKind::Torch`] in a build without the feature `torch`.
 pub fn open_engine(kind: EngineKind) -> Result<Box<dyn Engine>, EngineError> {
     match kind {
         EngineKind::Builtin => Ok(Box::new(BuiltinEngine::new())),

@@ -155,7 +155,7 @@ impl FitTime {
 /// The training times of one node. A round that is repeated gets a new sample, or a round in which too many
 /// workers missed the deadline could never finish.
 #[derive(Debug, Default)]
-pub(super) struct Sampler {
+pub struct FitTimeSampler {
     time: FitTime,
     last: Mutex<Option<Attempt>>,
 }
@@ -166,12 +166,14 @@ struct Attempt {
     repeats: u64,
 }
 
-impl Sampler {
-    pub(super) fn new(time: FitTime) -> Self {
+impl FitTimeSampler {
+    #[must_use]
+    pub fn new(time: FitTime) -> Self {
         Self { time, last: Mutex::default() }
     }
 
-    pub(super) fn next(&self, seed: u64, node: NodeId, round: u64) -> Duration {
+    /// Returns how long `node` takes for its next attempt at `round`.
+    pub fn next(&self, seed: u64, node: NodeId, round: u64) -> Duration {
         let mut last = self.last.lock();
         let repeats = last.filter(|last| last.round == round).map_or(0, |last| last.repeats + 1);
         *last = Some(Attempt { round, repeats });
@@ -269,7 +271,7 @@ mod tests {
     #[test]
     fn a_repeated_round_is_sampled_again_without_affecting_the_next() {
         let times = |rounds: [u64; 3]| {
-            let sampler = Sampler::new(time("uniform:1s:1h"));
+            let sampler = FitTimeSampler::new(time("uniform:1s:1h"));
             rounds.map(|round| sampler.next(7, NodeId(1), round))
         };
         let repeated = times([1, 1, 2]);

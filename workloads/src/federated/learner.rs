@@ -24,7 +24,8 @@ pub struct Update {
 pub struct LearnerError(pub String);
 
 impl LearnerError {
-    pub(super) fn of(error: impl std::fmt::Display) -> Self {
+    /// Takes the text of `error` as the reason.
+    pub fn of(error: impl std::fmt::Display) -> Self {
         Self(error.to_string())
     }
 }

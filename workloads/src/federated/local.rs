@@ -8,7 +8,7 @@ use replication::NodeId;
 
 use super::config::{Config, Partition, Training};
 use super::data::{DataError, Examples, Split};
-use super::fit_time::Sampler;
+use super::fit_time::FitTimeSampler;
 use super::learner::{Learner, LearnerError, Update};
 use super::model;
 use super::shard::{self, Pool, ShardError, ShardId, ShardPlan};
@@ -41,7 +41,7 @@ pub struct LocalLearner {
     node: NodeId,
     seed: u64,
     training: Training,
-    fit_time: Sampler,
+    fit_time: FitTimeSampler,
     shard: Shard,
     trainer: Trainer,
 }
@@ -80,7 +80,7 @@ impl LocalLearner {
     }
 
     fn new(config: &Config, node: NodeId, shard: Shard, trainer: Trainer) -> Self {
-        let fit_time = Sampler::new(config.fit_time.clone());
+        let fit_time = FitTimeSampler::new(config.fit_time.clone());
         Self { node, seed: config.seed, training: config.training, fit_time, shard, trainer }
     }
 

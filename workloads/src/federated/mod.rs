@@ -1,8 +1,9 @@
-//! Federated learning on CIFAR-10, or with a user's client. An aggregator sends *fit* (train) and *evaluate* instructions, and workers
-//! respond with results. The aggregator averages the trained parameters (FedAvg, McMahan et al. 2017) and
-//! writes checkpoints to a store. The terms are those of the Flower framework.
+//! Federated learning on CIFAR-10, or with a user's client. An aggregator sends *fit* (train) and *evaluate*
+//! instructions, and workers respond with results. The aggregator averages the trained parameters (FedAvg, McMahan
+//! et al. 2017) and writes checkpoints to a store. The terms are those of the Flower framework.
 
 mod aggregator;
+mod array_average;
 mod average;
 mod checkpoint;
 mod cifar;
@@ -31,7 +32,6 @@ mod policy;
 mod pooled;
 mod probe;
 mod protocol;
-mod python;
 mod registrations;
 mod resume;
 mod seed;
@@ -44,6 +44,7 @@ mod train;
 mod trainer;
 mod worker;
 
+pub use array_average::{ArrayAverage, ArrayLayout};
 pub use average::{Accumulator, Average, AverageError};
 pub use checkpoint::assemble;
 pub use cifar::{DatasetStatus, FileStatus, Location, SHARD_FILE, status};
@@ -55,14 +56,13 @@ pub use engine_builtin::BuiltinEngine;
 pub use engine_torch::TorchEngine;
 pub use evaluator::{Evaluator, Score, TestSet};
 pub use event::{Event, Events};
-pub use fit_time::FitTime;
+pub use fit_time::{FitTime, FitTimeSampler};
 pub use learner::{Learner, LearnerError, Update};
 pub use local::{LocalError, LocalLearner};
 pub use model::ModelError;
 pub use node::{JobError, run};
 pub use participant::{Models, Participant};
 pub use pooled::PooledModels;
-pub use python::{Clients, Interpreter, PythonLearner};
 pub use shard::ShardError;
 pub use sized::SizedLearner;
 pub use source::Source;

@@ -13,7 +13,7 @@ use replication::checkpoint::MAX_CHUNK_BYTES;
 
 use super::average::{Accumulator, Average};
 use super::config::{Config, EngineKind};
-use super::fit_time::Sampler;
+use super::fit_time::FitTimeSampler;
 use super::learner::{Learner, LearnerError, Update};
 use super::model::{self, ModelError};
 use super::pooled::{MODELS, PooledModels};
@@ -35,7 +35,7 @@ pub struct SizedLearner {
     node: NodeId,
     seed: u64,
     parameters: usize,
-    fit: Arc<Sampler>,
+    fit: Arc<FitTimeSampler>,
     on_this_thread: bool,
     pooled: Option<PooledModels>,
 }
@@ -44,7 +44,7 @@ impl SizedLearner {
     /// Creates the learner of `node`, with the update size from `config`.
     #[must_use]
     pub fn new(config: &Config, node: NodeId) -> Self {
-        let fit = Arc::new(Sampler::new(config.fit_time.clone()));
+        let fit = Arc::new(FitTimeSampler::new(config.fit_time.clone()));
         Self {
             node,
             seed: config.seed,
@@ -167,7 +167,7 @@ mod tests {
             node: NodeId(1),
             seed: 7,
             parameters: 2,
-            fit: Arc::new(Sampler::new("40s".parse().unwrap())),
+            fit: Arc::new(FitTimeSampler::new("40s".parse().unwrap())),
             pooled: None,
             on_this_thread: false,
         };

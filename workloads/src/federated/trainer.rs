@@ -150,7 +150,7 @@ impl Drop for CancelOnDrop {
 }
 
 /// Gives the calling thread the lowest priority.
-pub(super) fn lower_priority() -> std::io::Result<()> {
+fn lower_priority() -> std::io::Result<()> {
     // SAFETY: the call takes numbers only. On Linux niceness is per thread, and 0 means the calling thread.
     let status = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
     if status == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use node::client::Clients;
 use node::control::Status;
 use node::simulation::Simulation;
 use node::workload::serve_over;
@@ -40,8 +41,8 @@ pub(crate) struct Tasks {
 
 impl Tasks {
     /// Creates the simulation without starting any node.
-    pub(crate) fn new(plan: &Plan) -> anyhow::Result<Self> {
-        Ok(Self { simulation: Simulation::begin(plan)?, handles: BTreeMap::new() })
+    pub(crate) fn new(plan: &Plan, clients: Option<Clients>) -> anyhow::Result<Self> {
+        Ok(Self { simulation: Simulation::begin(plan, clients)?, handles: BTreeMap::new() })
     }
 }
 

@@ -157,7 +157,8 @@ impl Controller {
         progress: Progress,
         stops: mpsc::Receiver<Stop>,
     ) -> anyhow::Result<Self> {
-        let Setup { mut trial, resumed_from, rounds_before, dataset, command, issue, timeouts } = setup;
+        let Setup { mut trial, resumed_from, rounds_before, dataset, command, issue, timeouts, clients: _ } =
+            setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
         all_nodes.extend(schema::identity::trainers_of(&trial.plan));

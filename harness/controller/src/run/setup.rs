@@ -17,6 +17,8 @@ pub struct Setup {
     pub rounds_before: u64,
     /// What the files of `--data` are, if this machine reads them.
     pub dataset: Option<crate::data::Dataset>,
+    /// The user's clients, if they train the job.
+    pub clients: Option<node::client::Clients>,
     /// The command line, as it was given.
     pub command: String,
     /// Creates the nodes' credentials.
@@ -35,6 +37,7 @@ impl Setup {
             resumed_from: None,
             rounds_before: 0,
             dataset: None,
+            clients: None,
             command,
             issue: if simulated { identity::none } else { identity::issue },
             timeouts,

@@ -67,7 +67,7 @@ async fn nodes_of(
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Controller> {
     if setup.trial.plan.placement == PlacementKind::Simulated {
-        let nodes = Tasks::new(&setup.trial.plan)?;
+        let nodes = Tasks::new(&setup.trial.plan, setup.clients.clone())?;
         return Controller::prepare(setup, Box::new(nodes), progress, stops);
     }
     prepare(setup, Processes::of_this_program()?, progress, stops).await

@@ -22,7 +22,6 @@ use crate::board::Board;
 use crate::capture::Interval;
 use crate::flower_memory::FlowerMemory;
 use crate::meter;
-use crate::spool::Piece;
 
 /// Version of the control protocol. The controller and the nodes normally run the same binary, so the
 /// versions differ only if a remote host has an outdated copy.
@@ -30,6 +29,14 @@ pub const VERSION: u32 = 4;
 
 /// The request id in a status that a node sends without being asked.
 pub const UNASKED: u64 = 0;
+
+/// A part of a file, on its way from a remote host to the controller's spool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Piece {
+    pub(crate) name: String,
+    pub(crate) offset: u64,
+    pub(crate) base64: String,
+}
 
 /// A message from a node to the controller.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

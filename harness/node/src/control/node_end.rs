@@ -19,9 +19,10 @@ use tokio::sync::{mpsc, oneshot};
 use workloads::federated;
 
 use super::codec::{LineReader, LineWriter};
-use super::{Captured, FromNode, Impair, Lifecycle, NodeEvent, Start, Status, ToNode, UNASKED, VERSION};
+use super::{
+    Captured, FromNode, Impair, Lifecycle, NodeEvent, Piece, Start, Status, ToNode, UNASKED, VERSION,
+};
 use crate::clock;
-use crate::spool::Piece;
 
 /// Capacity of the queue to the controller. When it is full, events are dropped and counted.
 pub const OUTBOX_MESSAGES: usize = 16_384;

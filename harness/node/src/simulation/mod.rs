@@ -36,6 +36,7 @@ use workloads::federated::{PooledModels, SizedLearner};
 
 use self::oracle::Oracle;
 pub use self::scheduler::{IS_REPEATABLE, block_on};
+use crate::client::Clients;
 use crate::control::{Impair, Start, Status};
 use crate::link::{Routes, link_spec};
 
@@ -60,6 +61,8 @@ pub struct Simulation {
     oracle: Arc<Mutex<Oracle>>,
     /// The models of the job, if they are large.
     pub(crate) models: Option<PooledModels>,
+    /// The user's clients, if they train the job.
+    pub(crate) clients: Option<Clients>,
 }
 
 impl fmt::Debug for Simulation {
@@ -70,7 +73,7 @@ impl fmt::Debug for Simulation {
 
 impl Simulation {
     /// Creates the network that `plan` describes and makes it current for this thread.
-    pub fn begin(plan: &Plan) -> Result<Self, Usage> {
+    pub fn begin(plan: &Plan, clients: Option<Clients>) -> Result<Self, Usage> {
         let spec = link_spec(&plan.link);
         let initial_members = plan.initial_members();
         let seed = plan.seed();
@@ -107,6 +110,7 @@ impl Simulation {
             disks: Arc::default(),
             oracle: Arc::new(Mutex::new(oracle)),
             models: plan.job().and_then(SizedLearner::pooled_models),
+            clients,
         };
         CURRENT.set(Some(simulation.clone()));
         Ok(simulation)

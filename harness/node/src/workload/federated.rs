@@ -8,10 +8,10 @@ use common::flower::default_python;
 use replication::Blob;
 use tokio::sync::mpsc;
 use workloads::federated::{
-    self, Client, Clients, Config, EngineKind, Event, Learner, LocalLearner, Participant, PythonLearner,
-    SizedLearner, TestSet, model,
+    self, Client, Config, EngineKind, Event, Learner, LocalLearner, Participant, SizedLearner, TestSet, model,
 };
 
+use crate::client::{Clients, Interpreter, PythonLearner};
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
 use crate::node::Node;
@@ -80,23 +80,30 @@ async fn open_client(start: &Start, job: &Config, client: &Client) -> anyhow::Re
     let device = start.entry.device(start.node);
     let devices = start.plan.devices();
     let partition = devices.iter().position(|other| *other == device).context("the node has no data")?;
-    let job = job.clone();
-    let open = move |interpreter| {
-        PythonLearner::open(&Clients::new(interpreter, &job, devices.len()), &job, device, partition)
+    let opened = |learner, clients: &Clients| Opened {
+        learner: Arc::new(learner),
+        initial: clients.initial(),
+        ready: without_examples("python"),
     };
 
-    let opened = if Simulation::current().is_some() {
-        let shared = schema::client::interpreter(client, start.plan.placement)?;
-        open(shared).map(|(learner, initial)| (learner.simulated(), initial))
-    } else {
-        let python = client.python.clone().unwrap_or_else(default_python);
-        let source = start.client_source.clone().context("the controller has sent no client")?;
-        let own = schema::client::start(&python, client, source, true)
-            .with_context(|| format!("cannot start {}; name another --python", python.display()))?;
-        tokio::task::spawn_blocking(move || open(Arc::new(own))).await?
-    };
-    let (learner, initial) = opened.context("its client failed")?;
-    Ok(Opened { learner: Arc::new(learner), initial, ready: without_examples("python") })
+    if let Some(clients) = Simulation::current().and_then(|simulation| simulation.clients) {
+        let learner = PythonLearner::open(&clients, job, device, partition).context("its client failed")?;
+        return Ok(opened(learner.simulated(), &clients));
+    }
+
+    // Python ends with the thread that starts it, so that must not be one for blocking work.
+    let python = client.python.clone().unwrap_or_else(default_python);
+    let interpreter = Interpreter::start(&python)
+        .with_context(|| format!("cannot start {}; name another --python", python.display()))?;
+    interpreter.lower_priority().context("cannot lower the priority of Python")?;
+
+    let source = start.client_source.clone().context("the controller has sent no client")?;
+    let (job, client) = (job.clone(), client.clone());
+    let opening = tokio::task::spawn_blocking(move || {
+        let clients = Clients::load(interpreter, &client, &source, devices.len(), job.seed)?;
+        PythonLearner::open(&clients, &job, device, partition).map(|learner| opened(learner, &clients))
+    });
+    opening.await?.context("its client failed")
 }
 
 /// Sends this node's part of the test set, if the controller cannot read it and does not have it yet.

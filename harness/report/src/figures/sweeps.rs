@@ -112,8 +112,11 @@ impl<'a> Panel<'a> {
 
     fn draw(&self, stores: &[&str], along: &str) -> Markup {
         let area = self.area;
+        let cells = self.scan.stops.iter().flat_map(|(_, it)| it.shown());
+        let mark = cells.map(|cell| cell.data_mark(self.metric)).max().unwrap_or_default();
+        let title = capitalized(describe(self.metric).name) + mark;
         html! {
-            (text(area.x - 68.0, area.y - 16.0, "start", "strong", &capitalized(describe(self.metric).name)))
+            (text(area.x - 68.0, area.y - 16.0, "start", "strong", &title))
             @for tick in self.y.ticks() {
                 @let y = self.height_of(tick);
                 (line((area.x, y), (area.right(), y), if tick == 0.0 { "base" } else { "grid" }))

@@ -5,13 +5,13 @@ use std::collections::{HashMap, VecDeque};
 use std::fmt;
 
 use anyhow::Context as _;
+use node::client::Clients;
 use node::spool::Spool;
 use replication::Digest;
-use schema::client;
 use schema::plan::{PlacementKind, Plan};
 use schema::rows::Round;
 use tempfile::TempDir;
-use workloads::federated::{Clients, Config, Evaluator, Score, TestSet};
+use workloads::federated::{Evaluator, Score, TestSet};
 
 use crate::progress::Progress;
 use crate::run::{Controller, Stop};
@@ -30,19 +30,6 @@ impl fmt::Debug for Evaluation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Evaluation").field("waiting", &self.waiting).finish_non_exhaustive()
     }
-}
-
-/// Returns the clients of `job` if it has any, after checking that they can evaluate.
-pub(super) fn checked_clients(job: &Config, plan: &Plan) -> anyhow::Result<Option<Clients>> {
-    let Some(client) = &job.client else { return Ok(None) };
-    let mut clients = Clients::new(client::interpreter(client, plan.placement)?, job, plan.devices().len());
-    let refuse = |error| client::refusal(client, &error);
-    let initial = clients.planned_initial(job).map_err(refuse)?;
-    // A mistake would otherwise show only after the whole job.
-    if plan.placement != PlacementKind::Simulated {
-        clients.evaluate(&initial).map_err(refuse)?;
-    }
-    Ok(Some(clients))
 }
 
 impl Evaluation {

@@ -47,7 +47,7 @@ pub(super) async fn run(
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Summary> {
-    let clients = evaluation::checked_clients(&job, &setup.trial.plan)?;
+    let clients = setup.clients.clone();
     let mut run = nodes_of(setup, progress, stops).await?;
     let trains = job.engine != EngineKind::None;
     let evaluation = trains.then(|| Evaluation::prepare(&mut run, clients)).transpose()?;

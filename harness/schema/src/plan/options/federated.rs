@@ -1,14 +1,11 @@
 //! The options of the federated workload.
 
-use std::path::Path;
-
 use support::options::{
     OptionSpec, OptionTable, OptionValues, Syntax, one, optional, parse, parse_word, word,
 };
-use workloads::federated::{Client, Clients, Config, EngineKind, Profile};
+use workloads::federated::{Config, EngineKind, Profile};
 
 use super::scope::{Exceptions, Scope};
-use crate::client;
 use crate::exit::Usage;
 use crate::plan::workload::federated::check_client;
 use crate::plan::{PlacementKind, workers_of};
@@ -238,26 +235,12 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
     ],
 };
 
-/// What a client's `make_client` is called with, and where its relative paths start.
-#[derive(Debug, Clone, Copy)]
-pub struct ClientContext<'a> {
-    pub folder: &'a Path,
-    /// The number of nodes, including those that join later.
-    pub partitions: u64,
-    pub seed: u64,
-}
-
-/// Returns the job that the `given` options describe for `nodes` nodes. Runs its client, if it has one, because
-/// several defaults depend on the size of the model.
+/// Returns the job that the `given` options describe for `nodes` nodes. The size of a client's model is left to
+/// [`set_model_size`].
 ///
 /// # Errors
-/// A value cannot be parsed or would have no effect, or the client fails.
-pub fn settings(
-    given: &OptionValues,
-    nodes: u64,
-    placement: PlacementKind,
-    context: ClientContext,
-) -> Result<Config, Usage> {
+/// A value cannot be parsed, or would have no effect.
+pub fn settings(given: &OptionValues, nodes: u64, placement: PlacementKind) -> Result<Config, Usage> {
     let mut job = OPTIONS.parse(given)?;
     job.aggregator_trains &= !matches!(job.profile, Profile::Paper | Profile::Prototype);
     let workers = workers_of(nodes, job.aggregator_trains);
@@ -276,27 +259,27 @@ pub fn settings(
         check_unused(&job)?;
     }
 
-    if let Some(client) = &mut job.client {
-        resolve_paths(client, context.folder);
-    }
-    if let Some(client) = job.client.as_ref().filter(|_| !given.contains("parameter-bytes")) {
-        let seeded = Config { seed: context.seed, ..job.clone() };
-        let clients =
-            Clients::new(client::interpreter(client, placement)?, &seeded, context.partitions as usize);
-        job.parameter_bytes =
-            clients.initial().map_err(|error| client::refusal(client, &error))?.len() as u64;
-    }
-
     if !given.contains("min-fit-clients") {
         job.min_fit_clients = job.sample_size(workers as usize).div_ceil(2) as u32;
     }
     if !given.contains("round-deadline") {
-        let transfer_ms = job.parameter_bytes.saturating_mul(2).saturating_mul(nodes.saturating_sub(1))
-            / SLOWEST_BYTES_PER_MS;
-        let deadline_ms = job.round_deadline_ms.max(transfer_ms).saturating_add(job.fit_time.longest_ms());
-        job.round_deadline_ms = deadline_ms.min(MAX_DURATION.as_millis() as u64);
+        job.round_deadline_ms = default_deadline_ms(&job, nodes);
     }
     Ok(job)
+}
+
+/// Sets the size of the model, and the defaults that depend on it. The other arguments are those of [`settings`].
+pub fn set_model_size(job: &mut Config, model_bytes: u64, given: &OptionValues, nodes: u64) {
+    job.parameter_bytes = model_bytes;
+    if !given.contains("round-deadline") {
+        job.round_deadline_ms = default_deadline_ms(job, nodes);
+    }
+}
+
+fn default_deadline_ms(job: &Config, nodes: u64) -> u64 {
+    let round_bytes = job.parameter_bytes.saturating_mul(2).saturating_mul(nodes.saturating_sub(1));
+    let waiting_ms = Config::default().round_deadline_ms.max(round_bytes / SLOWEST_BYTES_PER_MS);
+    waiting_ms.saturating_add(job.fit_time.longest_ms()).min(MAX_DURATION.as_millis() as u64)
 }
 
 fn check_without_client(given: &OptionValues) -> Result<(), Usage> {
@@ -307,14 +290,6 @@ fn check_without_client(given: &OptionValues) -> Result<(), Usage> {
     };
     let remedy = "add --client or --workload flower, or leave it out";
     Err(Usage::option(&format!("--{name}"), value, "nothing runs Python", remedy))
-}
-
-fn resolve_paths(client: &mut Client, folder: &Path) {
-    client.file = folder.join(&client.file);
-    // Each host looks up a bare name such as `python3` on its own PATH.
-    if let Some(python) = client.python.as_mut().filter(|python| python.components().count() > 1) {
-        *python = folder.join(&*python);
-    }
 }
 
 /// Refuses the options of the built-in model. Default values pass, because the command that repeats a run has every

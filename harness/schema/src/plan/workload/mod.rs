@@ -5,7 +5,7 @@ pub mod federated;
 pub mod flower;
 pub mod kv;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use replication::node::LearningPlane;
 use serde::{Deserialize, Serialize};
@@ -99,6 +99,12 @@ impl WorkloadPlan {
     pub fn resolve_paths(&mut self, folder: &Path, placement: PlacementKind) {
         let is_local = !placement.is_remote();
         match self {
+            Self::Federated(Config { client: Some(client), .. }) => {
+                client.file = folder.join(&client.file);
+                if let Some(python) = &mut client.python {
+                    resolve_program(python, folder);
+                }
+            }
             Self::Federated(Config { data: Some(data), .. }) if is_local => *data = folder.join(&*data),
             Self::Flower(Flower { app, .. }) => {
                 if is_local && !app.is_built_in() {
@@ -109,10 +115,7 @@ impl WorkloadPlan {
                 {
                     *file = folder.join(&*file).display().to_string();
                 }
-                // Each host looks up a bare name such as `python3` on its own PATH.
-                if app.python.components().count() > 1 {
-                    app.python = folder.join(&app.python);
-                }
+                resolve_program(&mut app.python, folder);
             }
             _ => {}
         }
@@ -125,5 +128,12 @@ impl WorkloadPlan {
             Self::Service(kv) => kv.set_seed(seed),
             Self::Elections(elections) => elections.set_seed(seed),
         }
+    }
+}
+
+/// Leaves a bare name such as `python3`, which each host looks up on its own PATH.
+fn resolve_program(program: &mut PathBuf, folder: &Path) {
+    if program.components().count() > 1 {
+        *program = folder.join(&*program);
     }
 }

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 
 # A file of the working directory must not replace a module that is imported here.
-sys.path[:] = [folder for folder in sys.path if folder]
+if "" in sys.path:
+    sys.path.remove("")
 
 import json
 import linecache
@@ -60,7 +61,7 @@ class Layout:
         header += b" " * (-len(header) % 8)
         self.header = np.frombuffer(len(header).to_bytes(8, "little") + header, np.uint8)
 
-    def decode(self, encoded: bytearray) -> list[Any]:
+    def decode(self, encoded: Any) -> list[Any]:
         return [
             np.frombuffer(encoded, dtype, math.prod(shape), self.header.size + self.offsets[index]).reshape(shape)
             for index, (shape, dtype) in enumerate(self.arrays)
@@ -105,7 +106,7 @@ def seed_generators(*key: object) -> None:
         sys.modules["torch"].manual_seed(seed)
 
 
-def load(file: str, source: str) -> types.ModuleType:
+def import_file(file: str, source: str) -> types.ModuleType:
     """Imports the user's file from its text, because a remote host need not have the file."""
     module = types.ModuleType(os.path.splitext(os.path.basename(file))[0])
     module.__file__ = file
@@ -152,14 +153,12 @@ def weighted_mean(terms: list[tuple[int, Any]]) -> float | None:
     return mean if math.isfinite(mean) else None
 
 
-class Host:
-    """Has a method for each call."""
+class Job:
+    """The clients of one job. Has a method for each call, of which `load` is the first."""
 
-    def __init__(self) -> None:
-        self.module: Any = None
-
-    def begin(self, request: Message, _: bytearray) -> Reply:
+    def __init__(self, request: Message) -> None:
         self.partitions: int = request["partitions"]
+        self.metric: str | None = request["metric"]
         # Many libraries take only 32 bits, and users add to the seed.
         self.seed: int = request["seed"] % 2**31
         self.workers: dict[int, Any] = {}
@@ -167,7 +166,9 @@ class Host:
         self.testers: dict[int, Any] = {}
 
         seed_generators(self.seed)
-        self.module = self.module or load(request["file"], request["source"])
+        self.module = import_file(request["file"], request["source"])
+
+    def load(self, request: Message, _: Any) -> Reply:
         arrays = as_arrays(self.make_client(0).get_parameters({}), "get_parameters")
         self.layout = Layout(arrays)
         return {}, self.layout.encode(arrays, "get_parameters")
@@ -183,11 +184,11 @@ class Host:
                 raise Mistake(f"make_client() returned a {type(client).__name__}, which needs a method {method}()")
         return client
 
-    def open(self, request: Message, _: bytearray) -> Reply:
+    def open(self, request: Message, _: Any) -> Reply:
         self.workers[request["partition"]] = self.make_client(request["partition"])
         return {}, []
 
-    def fit(self, request: Message, parameters: bytearray) -> Reply:
+    def fit(self, request: Message, parameters: Any) -> Reply:
         partition = request["partition"]
         server_round = request["round"]
         seed_generators(self.seed, partition, server_round)
@@ -200,7 +201,7 @@ class Host:
         loss = weighted_mean([(examples, find_metric(metrics, None, "loss"))])
         return {"examples": examples, "loss": loss}, self.layout.encode(as_arrays(trained, "fit"), "fit")
 
-    def evaluate(self, request: Message, parameters: bytearray) -> Reply:
+    def evaluate(self, request: Message, parameters: Any) -> Reply:
         losses = []
         accuracies = []
         for partition in range(self.partitions):
@@ -213,7 +214,7 @@ class Host:
             loss, examples, metrics = unpack(result, "evaluate", "the loss")
             if examples:
                 losses.append((examples, loss))
-                accuracies.append((examples, find_metric(metrics, request["metric"], "acc")))
+                accuracies.append((examples, find_metric(metrics, self.metric, "acc")))
 
         examples = sum(weight for weight, _ in losses)
         return {"examples": examples, "loss": weighted_mean(losses), "accuracy": weighted_mean(accuracies)}, []
@@ -233,7 +234,7 @@ def describe(error: BaseException) -> str:
 def main() -> None:
     stream = socket.socket(fileno=os.dup(0)).makefile("rwb")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    host = Host()
+    job = None
 
     while True:
         # Ctrl-C ends a call at once. An idle Python is still needed to evaluate the models of the stopped job.
@@ -242,12 +243,13 @@ def main() -> None:
         if not line:
             return
         request = json.loads(line)
-        parameters = bytearray(request["bytes"])
-        stream.readinto(parameters)
+        parameters = np.empty(request["bytes"], np.uint8)
+        stream.readinto(parameters.data)
 
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         try:
-            reply, pieces = getattr(host, request["call"])(request, parameters)
+            job = job or Job(request)
+            reply, pieces = getattr(job, request["call"])(request, parameters)
         except BaseException as error:
             reply = {"error": describe(error).encode(errors="replace").decode()}
             pieces = []

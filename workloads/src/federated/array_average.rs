@@ -1,6 +1,6 @@
 //! FedAvg over arrays of any type and magnitude, such as the counters of a batch normalisation.
 //!
-//! The fixed-point sums of [`Average`](crate::federated::Average) would overflow on those. So the updates are kept
+//! The fixed-point sums of [`Average`](super::Average) would overflow on those. So the updates are kept
 //! until all have arrived, and then added in the order of their digests. That too gives the same bits in any order
 //! of arrival, and whether the parameters are averaged whole or in slices.
 
@@ -9,17 +9,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use replication::Digest;
-use safetensors::{Dtype, SafeTensorError, SafeTensors};
+use safetensors::{Dtype, SafeTensors};
 
-use crate::federated::average::Accumulator;
+use super::average::Accumulator;
+use super::learner::LearnerError;
 
 /// The type of each array, and its bytes in the encoded parameters.
 #[derive(Debug)]
-pub(super) struct Layout(Vec<(Dtype, Range<usize>)>);
+pub struct ArrayLayout(Vec<(Dtype, Range<usize>)>);
 
-impl Layout {
-    pub(super) fn of(parameters: &[u8]) -> Result<Self, SafeTensorError> {
-        let (header_bytes, metadata) = SafeTensors::read_metadata(parameters)?;
+impl ArrayLayout {
+    /// Reads the header of `parameters`.
+    ///
+    /// # Errors
+    /// Fails if they are no `.safetensors` file.
+    pub fn of(parameters: &[u8]) -> Result<Self, LearnerError> {
+        let (header_bytes, metadata) = SafeTensors::read_metadata(parameters).map_err(LearnerError::of)?;
         let first = size_of::<u64>() + header_bytes;
         let arrays = metadata.tensors().into_values().map(|array| {
             let (begin, end) = array.data_offsets;
@@ -29,8 +34,10 @@ impl Layout {
     }
 }
 
-pub(super) struct ArrayAverage {
-    layout: Arc<Layout>,
+/// The weighted mean of parameters that are encoded as a `.safetensors` file.
+#[derive(Debug)]
+pub struct ArrayAverage {
+    layout: Arc<ArrayLayout>,
     /// The bytes of the parameters that are averaged.
     part: Range<usize>,
     /// The digest of each whole update, its weight, and its part.
@@ -39,7 +46,8 @@ pub(super) struct ArrayAverage {
 
 impl ArrayAverage {
     /// `slice` counts words of four bytes, and splits no number.
-    pub(super) fn new(layout: Arc<Layout>, slice: Range<usize>) -> Self {
+    #[must_use]
+    pub fn new(layout: Arc<ArrayLayout>, slice: Range<usize>) -> Self {
         let part = slice.start * size_of::<f32>()..slice.end * size_of::<f32>();
         Self { layout, part, updates: Vec::new() }
     }
@@ -85,7 +93,7 @@ fn average(dtype: Dtype, terms: &Terms, mean: &mut [u8]) {
         Dtype::I8 | Dtype::I16 | Dtype::I32 | Dtype::I64 => {
             of_integers(terms, mean, dtype.bitsize() / 8, true)
         }
-        // host.py writes no other types than booleans and unsigned integers.
+        // A client's other arrays hold booleans or unsigned integers.
         _ => of_integers(terms, mean, dtype.bitsize().div_ceil(8), false),
     }
 }
@@ -161,7 +169,7 @@ mod tests {
 
     /// Averages the words `slice` of `updates`, which are one array of `dtype`.
     fn mean(dtype: Dtype, updates: &[(u64, Vec<u8>)], slice: Range<usize>) -> Vec<u8> {
-        let layout = Layout(vec![(dtype, 0..updates[0].1.len())]);
+        let layout = ArrayLayout(vec![(dtype, 0..updates[0].1.len())]);
         let mut average = Box::new(ArrayAverage::new(Arc::new(layout), slice));
         for (examples, update) in updates {
             let part = Bytes::copy_from_slice(&update[average.part.clone()]);
