@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, book, wheel, criterion, cifar10]
+        step: [soak, mutants, trainers, flower, openfl, consortium, entrants, book, wheel, criterion, cifar10, install]
         include:
           # All other jobs use a fixed version of Rust.
           - {step: test, rust: stable}
