@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   workload          what a node does in each workload
-//!   node              code shared by all nodes
+//!   driver            runs a store and obeys the controller, in every workload
 //!   control, agent    JSON lines between controller and node; their relay on a remote host
 //!   capture           packet counts by port
 //!   kv                the clients of a key-value store or a leaderboard
@@ -23,13 +23,13 @@ pub mod capture;
 pub mod client;
 pub mod clock;
 pub mod control;
+mod driver;
 pub mod flower_memory;
 pub mod histogram;
 pub mod kv;
 pub mod link;
 pub mod meter;
 pub mod namespace;
-mod node;
 pub mod offload;
 pub mod process;
 pub mod resources;

@@ -11,7 +11,7 @@ use transport::Transport;
 
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Lifecycle, NodeEvent, Start};
-use crate::node::Node;
+use crate::driver::Node;
 
 /// Size of each checkpoint. It is so small that writing it does not affect the measured elections.
 const CHECKPOINT_BYTES: usize = 64;

@@ -14,7 +14,7 @@ use workloads::federated::{
 use crate::client::{Clients, Interpreter, PythonLearner};
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
-use crate::node::Node;
+use crate::driver::Node;
 use crate::simulation::Simulation;
 use crate::spool::{self, Spool};
 

@@ -16,7 +16,7 @@ use workloads::keyvalue::server::Admission;
 use super::leaderboard;
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Lifecycle, NodeEvent, Start};
-use crate::node::Node;
+use crate::driver::Node;
 
 /// Maximum number of pending requests to add a node; further ones are refused.
 const WAITING_ADMISSIONS: usize = 4;

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::control::Start;
 use crate::control::node_end::{self, Command, Outbox};
-use crate::node;
+use crate::driver;
 
 /// How to get a program that has the feature `flower`.
 pub const FLOWER_REMEDY: &str = "build it with `cargo build --release --features flower`";
@@ -50,7 +50,7 @@ pub fn serve_over(
 /// # Errors
 /// If the node fails. The message is shown to the user and contains no secrets.
 async fn run_node(start: Start, outbox: Outbox, commands: mpsc::Receiver<Command>) -> anyhow::Result<()> {
-    let capture = node::capture(&start, &outbox)?;
+    let capture = driver::capture(&start, &outbox)?;
     let outcome = match start.plan.workload {
         WorkloadPlan::Federated(_) => Box::pin(federated::run(start, outbox, commands)).await,
         #[cfg(not(feature = "flower"))]

@@ -28,8 +28,8 @@ use workloads::federated::Event;
 use self::reporter::Reporter;
 use crate::control::Start;
 use crate::control::node_end::{Command, Outbox};
+use crate::driver::Node;
 use crate::flower_memory;
-use crate::node::Node;
 
 macro_rules! example {
     ($($path:literal),*) => {

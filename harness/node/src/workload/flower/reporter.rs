@@ -13,7 +13,7 @@ use workloads::federated::Event;
 
 use crate::control::node_end::Outbox;
 use crate::control::{Lifecycle, NodeEvent, UNASKED};
-use crate::node::Node;
+use crate::driver::Node;
 
 /// Reports the job's progress to the controller.
 pub(crate) struct Reporter {
