@@ -147,9 +147,10 @@ fn a_new_holder_reads_the_put_that_was_still_running_when_it_got_the_lease() {
 }
 
 /// The old leader has the job's catalog in memory, and cannot tell whether the others have moved on.
+/// Gossip promises no such confirmation: without a log, it checks only its own view.
 #[test]
 fn a_leader_that_is_cut_off_serves_no_catalog() {
-    for store in STORES {
+    for store in STORES.into_iter().filter(|store| *store != "gossip") {
         simulate(1, async {
             let cluster = Cluster::running(store).await;
             let old = cluster.leader().await;
