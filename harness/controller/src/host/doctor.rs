@@ -369,7 +369,7 @@ mod tests {
         let warning = |text: &str| (false, text.to_owned());
         assert_eq!(
             one(|it| it.info.version = "0.0.9".into()),
-            fatal("its program is version 0.0.9 (protocol 3)")
+            fatal(&format!("its program is version 0.0.9 (protocol {})", node::control::VERSION))
         );
         assert_eq!(
             one(|it| it.info.interface = None),

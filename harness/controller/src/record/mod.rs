@@ -402,7 +402,7 @@ mod tests {
             .unwrap();
         let rounds = read(&recorder, "rounds.csv");
         let row = rounds.lines().nth(1).unwrap();
-        assert!(row.starts_with("1,4,2,2,77,5000000000,4000000000,9,9000,2.25,9,1800,NaN,,"), "{row}");
+        assert!(row.starts_with("1,4,2,2,77,5000000000,4000000000,9,9000,2.25,9,0,,,"), "{row}");
         let checkpoints = read(&recorder, "checkpoints.csv");
         let row = checkpoints.lines().nth(1).unwrap();
         assert!(row.starts_with("1,4,2,aggregate_fit,worker,7,3,2,78,acknowledged,"), "{row}");

@@ -359,7 +359,7 @@ fn a_run_completes_and_every_file_is_written() {
     );
     assert_eq!((summary.rounds_finished, summary.run.nodes_alive, summary.run.epochs), (3, 4, 1));
     assert_eq!(summary.checkpoint.as_ref().unwrap().replicas, [1, 2, 3, 4]);
-    assert_eq!(summary.loss, Some(1.0 / 3.0));
+    assert_eq!(summary.loss, None, "the fake nodes leave no model to evaluate");
     assert_eq!(ran.file("rounds.csv").lines().count(), 4);
     assert_eq!(ran.file("checkpoints.csv").lines().count(), 4);
     let manifest: Manifest = serde_json::from_str(&ran.file("manifest.json")).unwrap();
