@@ -1,16 +1,15 @@
 //! Downloads a file from a slow and unreliable server: it resumes after a reset or a stall, and in a later run.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use common::proxy::{EXCEPTIONS, HTTP, HTTPS, first_set};
 use schema::exit::Usage;
 use ureq::http::{Response, StatusCode, Uri, header};
-use ureq::{Agent, Body, Proxy};
+use ureq::{Agent, Body};
+
+use super::proxy;
 
 /// Maximum size of a downloaded archive, in bytes. The official one is 170 MB.
 const MAX_ARCHIVE_BYTES: u64 = 512 * 1024 * 1024;
@@ -40,7 +39,7 @@ pub struct Download {
 pub enum Progress {
     /// The server has begun to send the file from `from_bytes` on.
     Started { from_bytes: u64, total_bytes: Option<u64> },
-    /// This much of the file is on disk.
+    /// The server has sent the file up to here.
     Received { bytes: u64 },
     /// A request has failed, and the next one follows after `pause`.
     Retrying { cause: String, pause: Duration },
@@ -90,7 +89,7 @@ impl Download {
 
         let timeout = Some(self.stall_timeout);
         let config = Agent::config_builder()
-            .proxy(proxy_for(&url, std::env::var_os)?)
+            .proxy(proxy::for_url(&url, std::env::var_os)?)
             .http_status_as_error(false)
             .timeout_resolve(timeout)
             .timeout_connect(timeout)
@@ -106,20 +105,19 @@ impl Download {
         file: &File,
         progress: &mut dyn FnMut(Progress),
     ) -> anyhow::Result<()> {
-        let mut most_bytes = size(file)?;
         let mut failures = 0;
         loop {
+            let kept_bytes = size(file)?;
             let cause = match self.request_rest(agent, file, progress) {
                 Ok(()) => return Ok(()),
                 Err(Failure::Lasting(error)) => return Err(error),
                 Err(Failure::Passing(cause)) => cause,
             };
 
-            // A server that cannot resume sends the same bytes again, which is no progress.
             let bytes = size(file)?;
-            failures = if bytes > most_bytes { 1 } else { failures + 1 };
-            most_bytes = most_bytes.max(bytes);
-            if failures >= if most_bytes == 0 { MAX_FIRST_FAILURES } else { MAX_FAILURES } {
+            failures = if bytes > kept_bytes { 1 } else { failures + 1 };
+            let max_failures = if bytes == 0 { MAX_FIRST_FAILURES } else { MAX_FAILURES };
+            if failures >= max_failures {
                 return Err(anyhow!("{cause}, in {failures} attempts"));
             }
 
@@ -151,43 +149,52 @@ impl Download {
             StatusCode::RANGE_NOT_SATISFIABLE if kept_bytes > 0 => return Ok(()),
             status => return Err(refusal(status)),
         };
-        self.check_size(file, total_bytes.unwrap_or(0))?;
-        file.set_len(from_bytes).context("cannot save it")?;
+        if total_bytes.is_some_and(|total| total > self.max_bytes) {
+            return Err(self.too_large());
+        }
 
         progress(Progress::Started { from_bytes, total_bytes });
-        let bytes = self.append(response.into_body(), file, progress)?;
-        match total_bytes {
-            Some(total) if bytes < total => Err(Failure::Passing("the server has sent only a part".into())),
-            _ => Ok(()),
+        let bytes = self.append(response.into_body(), from_bytes, file, progress)?;
+        if bytes < kept_bytes {
+            // The login page of a network, for example.
+            Err(Failure::Passing("the server has sent another, shorter file".into()))
+        } else if total_bytes.is_some_and(|total| bytes < total) {
+            Err(Failure::Passing("the server has sent only a part".into()))
+        } else {
+            Ok(())
         }
     }
 
-    /// Appends `body` to `file`, and returns the file's new size.
+    /// Appends to `file` what it lacks of `body`, which starts at `from_bytes`. Returns where `body` ends.
     fn append(
         &self,
         body: Body,
+        from_bytes: u64,
         mut file: &File,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<u64, Failure> {
+        let kept_bytes = size(file)?;
         let mut body = body.into_reader();
-        let mut bytes = size(file)?;
+        let mut bytes = from_bytes;
         let mut chunk = vec![0; CHUNK_BYTES];
         while let read @ 1.. = body.read(&mut chunk).map_err(|error| self.failure(error.into()))? {
+            // A server that cannot resume sends the kept bytes again.
+            let repeated = kept_bytes.saturating_sub(bytes).min(read as u64) as usize;
             bytes += read as u64;
-            self.check_size(file, bytes)?;
-            file.write_all(&chunk[..read]).context("cannot save it")?;
+            if bytes > self.max_bytes {
+                // What has arrived of such a file is of no use to a later run.
+                file.set_len(0).context("cannot save it")?;
+                return Err(self.too_large());
+            }
+
+            file.write_all(&chunk[repeated..read]).context("cannot save it")?;
             progress(Progress::Received { bytes });
         }
         Ok(bytes)
     }
 
-    fn check_size(&self, file: &File, bytes: u64) -> anyhow::Result<()> {
-        if bytes <= self.max_bytes {
-            return Ok(());
-        }
-        // What has arrived of such a file is of no use to a later run.
-        file.set_len(0).context("cannot save it")?;
-        Err(anyhow!("it is larger than the limit of {} bytes", self.max_bytes))
+    fn too_large(&self) -> Failure {
+        Failure::Lasting(anyhow!("it is larger than the limit of {} bytes", self.max_bytes))
     }
 
     fn failure(&self, error: ureq::Error) -> Failure {
@@ -209,7 +216,11 @@ fn size(file: &File) -> anyhow::Result<u64> {
 fn refusal(status: StatusCode) -> Failure {
     let cause = format!("the server has answered {status}");
     let is_busy = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
-    if is_busy || status.is_server_error() { Failure::Passing(cause) } else { anyhow!(cause).into() }
+    if is_busy || status.is_server_error() {
+        Failure::Passing(cause)
+    } else {
+        Failure::Lasting(anyhow!(cause))
+    }
 }
 
 /// Returns the first byte of a partial response, and the size of the whole file if the server knows it.
@@ -218,49 +229,4 @@ fn content_range(response: &Response<Body>) -> Option<(u64, Option<u64>)> {
     let (first, rest) = range.strip_prefix("bytes ")?.split_once('-')?;
     let (_, total) = rest.split_once('/')?;
     Some((first.parse().ok()?, total.parse().ok()))
-}
-
-/// Returns the proxy for `url`. The library's own choice would prefer `ALL_PROXY` and upper case.
-fn proxy_for(url: &Uri, variable: impl Fn(&'static str) -> Option<OsString>) -> Result<Option<Proxy>, Usage> {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
-        return Ok(None);
-    }
-
-    let names = if url.scheme_str() == Some("https") { [&HTTPS[..], &HTTP] } else { [&HTTP[..], &HTTPS] };
-    let Some((name, value)) = first_set(&names.concat(), &variable) else { return Ok(None) };
-    // The value may have a password, so it is not quoted.
-    let invalid = |_| Usage(format!("{name} is not the URL of a proxy; write http://HOST:PORT, or unset it"));
-    let given = Proxy::new(&value.to_string_lossy()).map_err(invalid)?;
-
-    let mut proxy = Proxy::builder(given.protocol()).host(given.host()).port(given.port());
-    if let Some(user) = given.username() {
-        proxy = proxy.username(user).password(given.password().unwrap_or_default());
-    }
-    let (_, exceptions) = first_set(&EXCEPTIONS, &variable).unwrap_or_default();
-    for exception in exceptions.to_string_lossy().split(',') {
-        proxy = proxy.no_proxy(exception.trim());
-    }
-    proxy.build().map(Some).map_err(invalid)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_proxy_of_the_scheme_in_lower_case_wins() {
-        let url = Uri::from_static("https://192.0.2.1/a");
-        let chosen = |variables: &[(&str, &str)]| {
-            let value =
-                |wanted| variables.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value.into());
-            proxy_for(&url, value).unwrap().filter(|proxy| !proxy.is_no_proxy(&url))
-        };
-
-        let all =
-            [("ALL_PROXY", "all:1"), ("HTTPS_PROXY", "upper:1"), ("https_proxy", "http://me:%40@lower:2")];
-        let proxy = chosen(&all).unwrap();
-        assert_eq!((proxy.host(), proxy.port(), proxy.password()), ("lower", 2, Some("@")));
-        assert!(chosen(&[("https_proxy", "lower:2"), ("NO_PROXY", "a"), ("no_proxy", "a, *")]).is_none());
-    }
 }

@@ -3,6 +3,7 @@
 
 mod dataset;
 mod download;
+mod proxy;
 pub mod shards;
 #[cfg(test)]
 mod tests;

@@ -35,6 +35,8 @@ enum Answer {
     IgnoresRange(usize),
     /// Sends the file without its length.
     Unmeasured,
+    /// Sends a short page instead of the file.
+    LoginPage,
     Status(u16),
 }
 
@@ -74,6 +76,7 @@ fn response(body: &[u8], from: usize, answer: Answer) -> Vec<u8> {
     let (from, most) = match answer {
         Answer::Status(status) => return with(format!("{status} No\r\nContent-Length: 0"), b""),
         Answer::Unmeasured => return with("200 OK".into(), body),
+        Answer::LoginPage => return with("200 OK".into(), b"Please log in"),
         Answer::Whole => (from, total),
         Answer::Breaks(most) | Answer::Stalls(most) => (from, most),
         Answer::IgnoresRange(most) => (0, most),
@@ -136,6 +139,14 @@ fn a_later_run_continues_the_download() {
     let (mirror, requests) = serve(&body, &[Answer::Whole]);
     fetched(&mirror, dir.path()).unwrap();
     assert_eq!(Vec::from_iter(requests.try_iter()), [100]);
+}
+
+#[test]
+fn a_login_page_does_not_cost_what_was_downloaded() {
+    let (download, requests) =
+        serve(&small_archive(), &[Answer::Breaks(100), Answer::LoginPage, Answer::Whole]);
+    fetched(&download, tempfile::tempdir().unwrap().path()).unwrap();
+    assert_eq!(Vec::from_iter(requests.try_iter()), [0, 100, 100]);
 }
 
 #[test]
