@@ -77,7 +77,28 @@ fn describe(text: &str, error: &toml::de::Error) -> String {
         Some((found, "u32" | "u64" | "usize")) => format!("{found}expected a whole number, 0 or more"),
         _ => problem,
     };
-    format!("line {line}: {problem}")
+    match text.lines().nth(line - 1).and_then(likely_cause) {
+        Some(cause) => format!("line {line}: {problem} ({cause})"),
+        None => format!("line {line}: {problem}"),
+    }
+}
+
+/// Explains the mistakes in a line of TOML about which the parser's own message misleads.
+fn likely_cause(line: &str) -> Option<&'static str> {
+    if line.parse::<toml::Table>().is_ok() {
+        return None;
+    }
+
+    let value = line.split_once('=').map_or("", |(_, value)| value.trim_start());
+    if line.contains(['\u{a0}', '\u{202f}', '\u{200b}']) {
+        Some("the line has a no-break or zero-width space; type it again")
+    } else if line.contains(['“', '”', '„', '‘', '’']) {
+        Some("the line has a curly quote; use straight ones")
+    } else if value.starts_with(|c: char| c.is_ascii_digit()) {
+        Some("write a number like 1200.5, without a unit, and put any other value in quotes")
+    } else {
+        None
+    }
 }
 
 /// Returns whether the name of `path` ends in `.extension`, in upper or lower case.
@@ -111,6 +132,10 @@ mod tests {
     fn an_error_in_toml_has_its_line_but_does_not_quote_it() {
         let error = |text| parse_toml::<BTreeMap<String, u64>>(text).unwrap_err();
         assert!(error("a = 1\n\nb = 1.5").ends_with("`1.5`, expected a whole number, 0 or more"));
+
+        assert!(error("a\u{a0}= 1").contains("a no-break"));
+        assert!(error("a = 0,5").contains("like 1200.5"));
+        assert!(error("a = \u{201c}1\u{201d}").contains("a curly quote"));
 
         let unquoted = error("a = 1\n\nb = secret");
         assert!(unquoted.starts_with("line 3: ") && !unquoted.contains("secret"), "{unquoted}");

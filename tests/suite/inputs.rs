@@ -77,3 +77,28 @@ settings = [{ name = "@SUM(1)" }]
     let page = fs::read_to_string(dir.path().join("report/index.html")).unwrap();
     assert!(page.contains(">=1+1<"));
 }
+
+#[test]
+fn a_report_names_the_trials_that_an_edit_has_renamed_or_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let experiment = r#"name = "mine"
+options = { placement = "simulated", nodes = 3, rounds = 1 }
+stores = [{ name = "A", options = { backend = "raft" } }, { name = "B", options = { backend = "gossip" } }]
+"#;
+    fs::write(dir.path().join("mine.toml"), experiment).unwrap();
+    assert_eq!(harness(dir.path(), &["experiment", "run", "mine.toml", "--quiet"]).code, 0);
+
+    let file = entries(&dir.path().join("results/mine"))[0].join("trials.csv");
+    let table = fs::read_to_string(&file).unwrap();
+    let report = |table: &str| {
+        fs::write(&file, table).unwrap();
+        harness(dir.path(), &["report", "results/mine", "--out", "report"])
+    };
+    assert!(!report(&table).out.contains("left out"));
+
+    let renamed = report(&table.replace(",B,", ",b,")).out;
+    assert!(renamed.contains("left out") && renamed.contains(r#"the store "b""#), "{renamed}");
+
+    let repeated = report(&format!("{table}{}\n", table.lines().last().unwrap()));
+    assert!(repeated.code == 2 && repeated.err.contains("twice"), "{}", repeated.err);
+}

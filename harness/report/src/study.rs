@@ -132,7 +132,7 @@ pub struct Elections {
 #[derive(Debug, Clone, Default)]
 pub struct Study {
     /// Skipped folders and the reason, such as `holds an unfinished run`.
-    pub left_out: Vec<(String, &'static str)>,
+    pub left_out: Vec<(String, String)>,
     /// The experiments, in the order in which their folders were given.
     pub experiments: Vec<Experiment>,
     /// Results of `harness election`, in the order in which their folders were given.

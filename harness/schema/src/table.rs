@@ -13,7 +13,10 @@ const SPREADSHEET: &str = "a spreadsheet may have saved it";
 /// The first problem, with its row and column.
 pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, String> {
     let mut reader = csv::Reader::from_reader(bytes);
-    let header = reader.headers().map_err(|error| describe("its first line", &error))?.clone();
+    let header = reader.headers().map_err(|error| describe("its first line", &error))?;
+    // A column that is not recognised would be read as empty.
+    let header: StringRecord =
+        header.iter().map(|name| name.trim().to_lowercase().replace(' ', "_")).collect();
     if header.len() == 1 {
         return Err(format!("its first line does not name columns, separated by commas ({SPREADSHEET})"));
     }
@@ -62,6 +65,9 @@ mod tests {
     fn a_table_that_a_spreadsheet_has_saved_is_read_or_its_fault_is_named() {
         let rows = |text: &[u8]| parse::<(u64, bool)>(text);
         assert_eq!(rows("\u{feff}a,b\r\n\"1\",true\r\n,\r\n".as_bytes()), Ok(vec![(1, true)]));
+
+        let named = parse::<std::collections::BTreeMap<String, u64>>(b"Job Ns, seed\n1,2\n").unwrap();
+        assert_eq!(named, [[("job_ns".into(), 1), ("seed".into(), 2)].into()]);
 
         for (text, cause) in [
             (&b"a;b\n1;true\n"[..], "separated by commas"),

@@ -45,6 +45,7 @@ pub fn read(dirs: &[PathBuf]) -> Result<Study, Usage> {
 
     for folder in of_kind(Kind::Experiment) {
         let mut experiment = experiment(folder)?;
+        study.left_out.extend(stray_trials(&experiment).map(|problem| (folder_name(&folder.dir), problem)));
         experiment.definition.name = unused_name(&experiment.definition.name, &study.experiments);
         study.experiments.push(experiment);
     }
@@ -104,7 +105,7 @@ fn open_all(dirs: &[PathBuf], study: &mut Study) -> Result<Vec<Folder>, Usage> {
         match Folder::open(&dir)? {
             Ok(folder) => folders.push(folder),
             Err(Lacking { problem, remedy }) => {
-                study.left_out.push((folder_name(&dir), problem));
+                study.left_out.push((folder_name(&dir), problem.into()));
                 first_problem.get_or_insert(refuse(&dir, problem, remedy));
             }
         }
@@ -123,6 +124,15 @@ fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
     let definition = definition(&folder.dir)?;
     let mut trials: Vec<Trial> = folder.rows::<TrialRow>(TRIALS)?.into_iter().map(Trial::from).collect();
     trials.sort_by_key(|trial| trial.row.trial);
+    if let Some(pair) = trials.windows(2).find(|pair| pair[0].row.trial == pair[1].row.trial) {
+        let problem = format!("has trial {} twice in {TRIALS}", pair[0].row.trial);
+        return Err(refuse(
+            &folder.dir,
+            problem,
+            "remove one of the rows, or use `harness experiment merge`",
+        ));
+    }
+
     let mut resolved = resolved(&folder.dir)?;
     if resolved.is_empty() {
         resolved = resolved_by_trials(&folder.dir, &trials);
@@ -145,6 +155,22 @@ fn experiment(folder: &Folder) -> Result<Experiment, Usage> {
         resolved,
         ..Experiment::default()
     })
+}
+
+/// Describes the trials that no table will show, because a name was changed in the definition or in their rows.
+fn stray_trials(Experiment { definition, trials, .. }: &Experiment) -> Option<String> {
+    let cells = definition.cells();
+    let known =
+        BTreeSet::from_iter(cells.iter().map(|it| (&it.setting.name, &it.point.name, &it.store.name)));
+    let rows = trials.iter().map(|trial| &trial.row);
+    let strays = Vec::from_iter(rows.filter(|row| !known.contains(&(&row.setting, &row.point, &row.store))));
+
+    let TrialRow { setting, point, store, .. } = strays.first()?;
+    Some(format!(
+        "has trials that its {DEFINITION} does not describe: {} (the first has the store {store:?}, the setting \
+         {setting:?} and the point {point:?})",
+        strays.len()
+    ))
 }
 
 /// Figure files are named after their experiment, so names must be unique.

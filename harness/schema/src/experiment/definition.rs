@@ -143,8 +143,13 @@ impl Definition {
     /// # Errors
     /// Fails if there are no trials or too many, or if a name is missing, repeated or unknown.
     pub fn check(&self) -> Result<(), Usage> {
+        if self.name.is_empty() {
+            return Err(Usage(
+                "the experiment has no name; begin with a line such as name = \"mine\"".into(),
+            ));
+        }
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-        if !(1..=MAX_NAME_BYTES).contains(&self.name.len()) || !self.name.chars().all(is_allowed) {
+        if self.name.len() > MAX_NAME_BYTES || !self.name.chars().all(is_allowed) {
             let remedy = format!("use up to {MAX_NAME_BYTES} letters, digits, - and _");
             return Err(Usage::option("name", &self.name, "not a valid folder name", remedy));
         }

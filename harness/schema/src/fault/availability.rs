@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
-use crate::input::{Object, numbered_lines, parse_json, parse_ms, quoted};
+use crate::input::{Object, opens_with, parse_json, parse_ms, quoted, table_lines};
 
 /// What spreadsheets put between cells.
 const DELIMITERS: [u8; 3] = *b",;\t";
+/// The start of the line that tells Excel the delimiter.
+const DELIMITER_HINT: &str = "sep=";
 const COLUMNS: &str = "MILLISECONDS,add|remove,NAME";
 const SECONDS_PER_DAY: f64 = 86_400.0;
 /// Enough for days since 1970, and far less than seconds since then.
@@ -30,11 +32,10 @@ pub(super) struct Event {
 
 /// Returns the events of a trace in the order of their times.
 pub(super) fn parse(text: &str) -> Result<Vec<Event>, String> {
-    match text.trim_start().chars().next() {
-        Some('[') => parse_outages(text),
-        Some('{') => Err("outages must be one JSON list, as in [{...}, {...}]".into()),
-        _ => parse_spot(text),
+    if text.trim_start().starts_with('{') {
+        return Err("outages must be one JSON list, as in [{...}, {...}]".into());
     }
+    if opens_with(text, '[') { parse_outages(text) } else { parse_spot(text) }
 }
 
 /// A row of a table that is not empty.
@@ -62,7 +63,7 @@ impl Row {
         is_time && self.step().is_none()
     }
 
-    fn event(&self, has_decimal_comma: bool) -> Result<Event, String> {
+    fn event(&self) -> Result<Event, String> {
         let (time, machine) = match &self.cells[..] {
             [time, _, machine] => (time, machine),
             [_, _] if self.step().is_some() => return Err("the machine has no name".into()),
@@ -75,15 +76,16 @@ impl Row {
             return Err(format!("expected {COLUMNS}, but found {}", quoted(&self.cells.join(","))));
         };
 
-        let at_ms = if has_decimal_comma { parse_ms(&time.replace(',', ".")) } else { parse_ms(time) }?;
+        let at_ms = parse_ms(time)?;
         Ok(Event { at_s: at_ms as f64 / 1e3, step, machine: machine.clone() })
     }
 }
 
 fn rows(text: &str, delimiter: u8) -> Result<Vec<Row>, String> {
     // The reader counts no line that it skips, so it gets only lines with content.
+    let lines = table_lines(text).filter(|(_, line)| !line.starts_with(DELIMITER_HINT));
     let (numbers, table): (Vec<usize>, String) =
-        numbered_lines(text).map(|(number, line)| (number, format!("{line}\n"))).unzip();
+        lines.map(|(number, line)| (number, format!("{line}\n"))).unzip();
     let mut reader = csv::ReaderBuilder::new();
     reader.has_headers(false).flexible(true).delimiter(delimiter);
 
@@ -113,7 +115,7 @@ fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
     let mut is_present = BTreeMap::new();
     for row in &rows[headers..] {
         let refuse = |problem: String| format!("line {}: {problem}", row.line);
-        let event = row.event(delimiter != b',').map_err(refuse)?;
+        let event = row.event().map_err(refuse)?;
         if events.last().is_some_and(|last| last.at_s > event.at_s) {
             return Err(refuse("times must not decrease; sort the rows by time".into()));
         }
@@ -175,6 +177,7 @@ mod tests {
             "0,add,a\n12000,remove,a",
             "\"0\",\"add\",\"a\"\n12000,\"remove\",\"a\"\n",
             "0;add;a\r\n12000,0;remove;a\r\n;;\r\n",
+            "sep=;\n0;add;a\n12000;remove;a\n",
             "0\tadd\ta\n12000\tremove\ta\n",
             "0,\tadd,\ta\n\n,,\n12000.0 , Remove , a,,\n",
             "# spot\nTime (ms),event,node\n0,add,a\n1.2E+04,remove,a\n",
@@ -206,6 +209,8 @@ mod tests {
             ("0,add,a\n\n# b\n0,add,b,c\n", "line 4: expected the 3 columns"),
             ("0;add;a\n12.000;add;b\n", "line 2: the time \"12.000\" may have a thousands separator"),
             ("0,add,\"a\n0,add,b\n", "line 1: a quote is not closed"),
+            ("0,add,a\n#N/A,add,b\n", "line 2: the time \"#N/A\""),
+            ("// outages\n[]", "line 1 column 1, at \"// outages\""),
             ("5,add,a\n4,add,b\n", "line 2: times"),
             ("0,add,a\n\n1,remove,b\n", "line 3: b is not present"),
             ("0,add,a\n1,add,a\n", "line 2: a is already present"),

@@ -1,6 +1,7 @@
 //! Radio meshes, and their files in the formats of meshnet-lab and NetJSON.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -99,23 +100,28 @@ impl Mesh {
             let node = Object::parse(text, raw)?;
             let name = node.name("id")?;
             if indexes.contains_key(&name) {
-                repeated.note(&node, &name);
+                repeated.note(&node, format_args!("node {name}"));
             }
             index_of(&mut indexes, name);
         }
 
         let has_list = !indexes.is_empty();
         let mut unlisted = Oddity::default();
+        let mut unmeasured = Oddity::default();
         let mut links = Vec::new();
         for raw in file.links {
-            let link = Object::parse(text, raw)?;
+            let link = with_properties(Object::parse(text, raw)?);
+            for key in behaviour_keys().filter(|key| link.fields.get(*key).is_some_and(Value::is_null)) {
+                unmeasured.note(&link, key);
+            }
+
             let ends = [link.name("source")?, link.name("target")?].map(|name| {
                 if has_list && !indexes.contains_key(&name) {
-                    unlisted.note(&link, &name);
+                    unlisted.note(&link, format_args!("node {name}"));
                 }
                 index_of(&mut indexes, name)
             });
-            let link = parse_link(link, ends.into(), file.metric.as_deref())?;
+            let link = parse_link(&link, ends.into(), file.metric.as_deref())?;
             links.extend((ends[0] != ends[1] && link.is_valid(indexes.len())).then_some(link));
         }
 
@@ -123,6 +129,7 @@ impl Mesh {
         let warnings = [
             repeated.describe("entries merged, because they repeat the id of a node"),
             unlisted.describe("nodes added, because links name them although they are not listed"),
+            unmeasured.describe("values of links replaced by their defaults, because they are null"),
         ];
         let mut mesh = Self {
             names: names.into_values().collect(),
@@ -166,9 +173,9 @@ struct Oddity {
 }
 
 impl Oddity {
-    fn note(&mut self, object: &Object, node: &str) {
+    fn note(&mut self, object: &Object, what: impl Display) {
         self.count += 1;
-        self.first.get_or_insert_with(|| object.locate(format_args!("node {node}")));
+        self.first.get_or_insert_with(|| object.locate(what));
     }
 
     fn describe(&self, what: &str) -> Option<String> {
@@ -176,18 +183,26 @@ impl Oddity {
     }
 }
 
-/// Reads the properties of a link. A key that is not understood is refused, because the link would look perfect.
-fn parse_link(mut link: Object, ends: (usize, usize), metric: Option<&str>) -> Result<RadioLink, String> {
-    // NetJSON has a place of its own for additional keys.
-    if let Some(Value::Object(properties)) = link.fields.get("properties").cloned() {
+/// Returns the keys that describe how a link behaves.
+fn behaviour_keys() -> impl Iterator<Item = &'static str> {
+    QUALITY_KEYS.into_iter().flatten().chain(PROPERTY_KEYS)
+}
+
+/// Moves the keys of `properties`, which is NetJSON's place for additional ones, up into `link`.
+fn with_properties(mut link: Object) -> Object {
+    if let Some(Value::Object(properties)) = link.get("properties").cloned() {
         link.fields.remove("properties");
-        for (key, value) in properties.into_iter().filter(|(_, value)| !value.is_null()) {
+        for (key, value) in properties {
             link.fields.entry(key).or_insert(value);
         }
     }
+    link
+}
 
-    let known = [QUALITY_KEYS.as_flattened(), &PROPERTY_KEYS, &LABEL_KEYS];
-    if let Some(key) = link.fields.keys().find(|key| !known.iter().any(|keys| keys.contains(&key.as_str()))) {
+/// Reads how a link behaves. A key that is not understood is refused, because the link would look perfect.
+fn parse_link(link: &Object, ends: (usize, usize), metric: Option<&str>) -> Result<RadioLink, String> {
+    let is_known = |key: &str| behaviour_keys().chain(LABEL_KEYS).any(|known| known == key);
+    if let Some(key) = link.fields.keys().find(|key| !is_known(key) && link.get(key).is_some()) {
         let usable = [&QUALITY_KEYS[0][..], &PROPERTY_KEYS].concat().join(", ");
         let problem =
             format!("a link has the unknown key {}; remove it, or use one of {usable}", quoted(key));
@@ -195,7 +210,7 @@ fn parse_link(mut link: Object, ends: (usize, usize), metric: Option<&str>) -> R
     }
 
     // Keys that say the same in different terms may disagree. Wired links and tunnels have none of them.
-    let mut quality = quality_of_cost(&link, metric)?;
+    let mut quality = quality_of_cost(link, metric)?;
     for [forth, back] in QUALITY_KEYS {
         let share = |key| link.number(key, 0.0, 1.0).map(|share| share.unwrap_or(1.0));
         quality = quality.min(share(forth)? * share(back)?);
@@ -212,7 +227,7 @@ fn parse_link(mut link: Object, ends: (usize, usize), metric: Option<&str>) -> R
 
 /// Returns the quality that NetJSON's `cost` stands for. ETX, the expected number of transmissions, is its inverse.
 fn quality_of_cost(link: &Object, metric: Option<&str>) -> Result<f64, String> {
-    if !link.fields.contains_key("cost") {
+    if link.get("cost").is_none() {
         return Ok(1.0);
     }
 
@@ -284,13 +299,18 @@ mod tests {
     fn a_node_exists_once_it_is_named_and_islands_are_left_out() {
         let Mesh { names, links, warnings } = Mesh::parse(
             r#"{"nodes": [{"id": 9}, {"id": 1}, {"id": 2}, {"id": "1"}], "links": [{"source": 1.0, "target": "hub"},
-            {"source": "hub", "target": 2}, {"source": 2, "target": 9, "loss_pc": 100}]}"#,
+            {"source": "hub", "target": 2, "cost": null}, {"source": 2, "target": 9, "loss_pc": 100}]}"#,
         )
         .unwrap();
         assert_eq!(names, ["1", "2", "hub"]);
         assert_eq!(Vec::from_iter(links.iter().map(|link| link.ends)), [(0, 2), (2, 1)]);
 
-        let endings = ["1 (first in line 1: node 1)", "1 (first in line 1: node hub)", "3 of the 4 nodes"];
+        let endings = [
+            "1 (first in line 1: node 1)",
+            "1 (first in line 1: node hub)",
+            "line 2: cost)",
+            "3 of the 4 nodes",
+        ];
         assert_eq!(warnings.len(), endings.len(), "{warnings:?}");
         assert!(warnings.iter().zip(endings).all(|(warning, end)| warning.ends_with(end)), "{warnings:?}");
     }

@@ -447,7 +447,7 @@ pub fn load(name: &str) -> Result<Link, Usage> {
         let text = input::read(path).map_err(refuse)?;
         if input::numbered_lines(&text).next().is_none() {
             let remedy = "add one, such as rate_mbit_per_s = 20, or leave --link out for an unlimited link";
-            return Err(Usage::option("--link", name, "it has no setting", remedy));
+            return Err(Usage::option("--link", name, "it has only comments", remedy));
         }
 
         let mut link = parse(name, &text)?;
@@ -591,8 +591,8 @@ mod tests {
         let pair = load(&up).unwrap();
         assert_eq!((pair.uplink_trace, pair.downlink_trace), (Some(up), Some(down)));
 
-        for text in ["", "\n# delay_ms = 5\n"] {
-            assert!(load(&saved("b.toml", text)).unwrap_err().0.contains("it has no setting"));
+        for (text, cause) in [("", "is empty"), ("\n# delay_ms = 5\n", "only comments")] {
+            assert!(load(&saved("b.toml", text)).unwrap_err().0.contains(cause));
         }
     }
 

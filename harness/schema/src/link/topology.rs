@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::MAX_ROUND_TRIP_MS;
 use super::mesh::{Mesh, RadioLink, largest_part, neighbours};
 use crate::exit::Usage;
-use crate::input::{self, numbered_lines, quoted};
+use crate::input::{self, numbered_lines, opens_with, quoted};
 
 /// Maximum number of nodes with round-trip times. Results record the times of all pairs.
 const MAX_MATRIX_NODES: usize = 1000;
@@ -129,14 +129,14 @@ impl Topology {
 /// # Errors
 /// If the input is invalid. The error gives the line number and the problem.
 pub fn parse(text: &str) -> Result<Topology, String> {
-    if text.trim_start().starts_with('{') {
-        let Mesh { names, links, warnings } = Mesh::parse(text)?;
-        return Ok(Topology { source: String::new(), names, shape: Shape::Mesh(links), warnings });
-    }
     // Give a clear error for a mesh that is written as a JSON list. Look for `[{`, because `[` alone also
     // starts a section header, such as `[1]`, in a file of round-trip times.
     if text.trim_start().strip_prefix('[').is_some_and(|list| list.trim_start().starts_with('{')) {
         return Err("line 1: a mesh is a JSON object, not a list; write {\"links\": [...]}".into());
+    }
+    if opens_with(text, '{') {
+        let Mesh { names, links, warnings } = Mesh::parse(text)?;
+        return Ok(Topology { source: String::new(), names, shape: Shape::Mesh(links), warnings });
     }
 
     let mut rows = Vec::<(String, Row)>::new();

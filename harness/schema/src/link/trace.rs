@@ -6,7 +6,7 @@ use std::sync::Arc;
 use transport::route::Trace;
 
 use crate::exit::Usage;
-use crate::input::{self, numbered_lines, parse_ms};
+use crate::input::{self, parse_ms, table_lines};
 
 /// The largest timestamp accepted in a Mahimahi trace: one week.
 const MAX_TRACE_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -24,7 +24,7 @@ const BUILT_IN: [(&str, &str); 2] = [
 /// If the input is invalid. The error gives the line number and the problem.
 pub fn parse_trace(text: &str) -> Result<Trace, String> {
     let mut times_ms: Vec<u64> = Vec::new();
-    for (number, line) in numbered_lines(text) {
+    for (number, line) in table_lines(text) {
         let time_ms = parse_ms(line).map_err(|problem| format!("line {number}: {problem}"))?;
         if time_ms > MAX_TRACE_MS {
             return Err(format!(
@@ -60,9 +60,12 @@ mod tests {
     #[test]
     fn an_invalid_trace_is_refused_with_its_line() {
         assert_eq!(parse_trace("# lte\n3\r\n3.0\n\n9\n"), Ok(Trace::new(vec![3, 3, 9]).unwrap()));
-        for (text, expected) in
-            [("1\n2.5\n", "line 2: the time \"2.5\""), ("5\n\n4", "line 3: times"), ("0\n", "no time")]
-        {
+        for (text, expected) in [
+            ("1\n2.5\n", "line 2: the time \"2.5\""),
+            ("5\n\n4", "line 3: times"),
+            ("0\n", "no time"),
+            ("1\n#REF!", "line 2"),
+        ] {
             assert!(parse_trace(text).unwrap_err().contains(expected), "{text}");
         }
     }
