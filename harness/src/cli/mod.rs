@@ -135,8 +135,8 @@ pub enum Command {
     Node,
     /// Check that remote hosts are ready to run nodes.
     ///
-    /// Checks reachability, program version, free ports, clocks, capabilities, memory and disk. Then runs a
-    /// short job on the hosts, and validates its packet captures. Connects to each host over ssh with your own
+    /// Checks reachability, program version, free ports, clocks, capabilities, memory and disk, and that UDP passes
+    /// between all hosts. Then runs a short job, and validates its packet captures. Connects to each host over ssh with your own
     /// configuration and keys, or with --launcher, and suggests a fix for each problem. Exits with code 1 if a
     /// problem would prevent a run. See `harness docs boards` for the inventory format.
     Doctor(DoctorArgs),

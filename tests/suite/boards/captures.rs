@@ -60,20 +60,3 @@ fn the_doctor_finds_merged_segments_although_the_usual_offloads_are_off() {
         "{printed}"
     );
 }
-
-#[test]
-#[ignore = "needs root, OpenSSH and Ansible"]
-fn the_doctor_names_a_host_that_cannot_reach_the_others() {
-    let testbed = Testbed::new(3);
-    for other in [1, 2] {
-        ip(&testbed, 3, &[&format!("route add blackhole {}", testbed.address(other))]);
-    }
-
-    let (code, printed) = doctor(&testbed, 3);
-
-    assert_eq!(code, Some(1), "{printed}");
-    assert!(
-        printed.contains("has not reached pi3") && printed.contains("UDP ports 8080 and 5000"),
-        "{printed}"
-    );
-}

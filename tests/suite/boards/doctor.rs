@@ -27,6 +27,22 @@ fn the_doctor_accepts_healthy_hosts_and_leaves_nothing_behind() {
     }
 }
 
+#[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
+fn the_doctor_names_each_closed_path_although_a_job_could_complete() {
+    let testbed = Testbed::new(3);
+    let rule = format!("rule add to {} ipproto udp dport 8080 blackhole", testbed.address(2));
+    assert!(testbed.on_host(3, "ip").args(rule.split(' ')).status().unwrap().success());
+
+    let (code, printed) = testbed.doctor(&testbed.inventory(3, |_| String::new()));
+
+    assert_eq!(code, Some(1), "{printed}");
+    let closed: Vec<&str> = printed.lines().filter(|line| line.contains("receives nothing")).collect();
+    let [line] = closed[..] else { panic!("{printed}") };
+    assert!(line.contains(" pi2 ") && line.contains("port 8080 receives nothing from pi3"), "{printed}");
+    testbed.assert_nothing_left(1..=3, TIMEOUT);
+}
+
 /// Writes a modified copy of the `harness` binary that has the same size, and returns its path.
 fn another_build(testbed: &Testbed) -> PathBuf {
     let mut build = fs::read(PROGRAM).unwrap();

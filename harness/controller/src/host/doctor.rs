@@ -4,26 +4,18 @@
 //! the responses, without any I/O.
 
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::Duration;
 
 use node::clock::{self, ClockSample, Offset, offset};
-use node::control::codec::LineReader;
 use schema::inventory::Host;
 use schema::units::{show_bytes, show_ns};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use workloads::federated::shard::{ShardId, ShardPlan};
 
 use crate::host::capability::CAPTURE_SETCAP;
 use crate::host::info::{HostInfo, Needs};
 use crate::host::probe::{Answer, Question};
+use crate::host::prober::Prober;
 use crate::host::reach::{Problem, Reach};
 
-/// Timeout for all checks of one host.
-const TIMEOUT: Duration = Duration::from_secs(40);
-/// How long `harness probe` may take to exit after the checks.
-const END_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of clock probes per host. The clock offset is computed from the probe with the shortest round trip.
 const EXCHANGES: usize = 8;
 /// Minimum free memory and disk space for a node.
@@ -34,8 +26,6 @@ const MIN_DISK_BYTES: u64 = 64 * 1024 * 1024;
 const MAX_UTC_OFFSET_NS: u64 = 1_000_000_000;
 /// Number of hexadecimal digits of a binary's digest that error messages show.
 const SHOWN_DIGITS: usize = 12;
-/// Maximum number of stderr bytes kept per host.
-const MAX_ERROR_BYTES: u64 = 64 * 1024;
 
 /// The result of probing a host.
 #[derive(Debug, Clone)]
@@ -147,69 +137,30 @@ fn build_of(info: &HostInfo) -> String {
 }
 
 async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Problem> {
-    let words = reach.command(&host, &["probe"]);
-    let (program, arguments) = words.split_first().unwrap_or((&host.program, &[]));
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    command.kill_on_drop(true);
-    let spawned = command.spawn();
-    let mut child = spawned.map_err(|error| reach.missing(program, &error))?;
-
-    match tokio::time::timeout(TIMEOUT, ask(&mut child, needs)).await {
-        Ok(Some(checked)) => {
-            // Wait for `harness probe` to exit, which it does when its stdin closes. Killing the local
-            // launcher command instead could leave the probe running on the host.
-            let _ = tokio::time::timeout(END_TIMEOUT, child.wait()).await;
-            return Ok(checked);
-        }
-        // The command ended without answering. Its exit code and stderr, which are read below, give the
-        // reason.
-        Ok(None) => {}
-        Err(_) => {
-            let _ = child.start_kill();
-        }
-    }
-
-    let exit = async {
-        let mut error_output = String::new();
-        if let Some(stderr) = child.stderr.take() {
-            let _ = stderr.take(MAX_ERROR_BYTES).read_to_string(&mut error_output).await;
-        }
-        (child.wait().await.ok().and_then(|status| status.code()), error_output)
+    let mut prober = Prober::start(&host, &reach)?;
+    let Some(checked) = ask(&mut prober, needs).await else {
+        return Err(prober.diagnosis(&host, &reach).await);
     };
-    let (code, error_output) = tokio::time::timeout(TIMEOUT, exit).await.unwrap_or_default();
-    Err(reach.diagnosis(&host, code, &error_output))
+    prober.end().await;
+    Ok(checked)
 }
 
-/// Asks the `harness probe` process `child` for its clocks and its host information. Returns `None` if its
-/// output ends early.
-async fn ask(child: &mut Child, needs: Needs) -> Option<Checked> {
-    let mut stdin = child.stdin.take()?;
-    let mut lines = LineReader::new(BufReader::new(child.stdout.take()?));
+/// Asks a host for its clocks and its host information. Returns `None` if it does not answer.
+async fn ask(prober: &mut Prober, needs: Needs) -> Option<Checked> {
     let mut utc = Vec::new();
     let mut monotonic = Vec::new();
     for _ in 0..EXCHANGES {
         let asked = (clock::monotonic_ns(), clock::utc_ns());
-        let answer = question(&mut stdin, &mut lines, &Question::Clocks).await?;
+        let answer = prober.ask(&Question::Clocks).await?;
         let answered = (clock::monotonic_ns(), clock::utc_ns());
         let Answer::Clocks { monotonic_ns, utc_ns } = answer else { return None };
         monotonic.push(ClockSample { asked_ns: asked.0, node_ns: monotonic_ns, answered_ns: answered.0 });
         utc.push(ClockSample { asked_ns: asked.1, node_ns: utc_ns, answered_ns: answered.1 });
     }
-    let Answer::HostInfo(info) = question(&mut stdin, &mut lines, &Question::HostInfo(needs)).await? else {
+    let Answer::HostInfo(info) = prober.ask(&Question::HostInfo(needs)).await? else {
         return None;
     };
     Some(Checked { info: *info, utc: offset(&utc)?, monotonic: offset(&monotonic)? })
-}
-
-async fn question(
-    stdin: &mut ChildStdin,
-    lines: &mut LineReader<BufReader<ChildStdout>>,
-    question: &Question,
-) -> Option<Answer> {
-    let line = serde_json::to_string(question).ok()? + "\n";
-    stdin.write_all(line.as_bytes()).await.ok()?;
-    lines.next().await.ok()?
 }
 
 fn judge(host: &Host, checked: &Checked, wanted: &Requirements) -> Vec<Finding> {

@@ -2,7 +2,10 @@
 
 pub mod capability;
 pub mod doctor;
+pub mod greeting;
 pub mod info;
 pub mod machine;
+pub mod pairs;
 pub mod probe;
+mod prober;
 pub mod reach;

@@ -1,12 +1,15 @@
 //! `harness probe`: answers questions about a host before a run, as JSON lines on stdin and stdout. It
-//! reports the host's clocks and whether the host meets a node's requirements.
+//! reports the host's clocks, whether the host meets a node's requirements, and which other hosts reach it.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, Write};
+use std::net::SocketAddrV4;
 
 use node::clock;
 use schema::control::Message;
 use serde::{Deserialize, Serialize};
 
+use crate::host::greeting::{Greeter, Greeting};
 use crate::host::info::{HostInfo, Needs};
 
 const MAX_LINE_BYTES: u64 = 64 * 1024;
@@ -19,6 +22,8 @@ pub enum Question {
     /// Asks whether the host meets these requirements. The serialized name is still `facts`, so that an
     /// outdated binary understands the question and can report its version.
     HostInfo(Needs),
+    /// Asks the host to greet its peers. From the first such question on, it listens on the ports.
+    Greet(Greeting),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +36,10 @@ pub enum Answer {
         utc_ns: u64,
     },
     HostInfo(Box<HostInfo>),
+    Greeted {
+        /// The peers whose greetings have arrived, each with the port that it has reached.
+        heard: BTreeSet<SocketAddrV4>,
+    },
 }
 
 impl Message for Question {
@@ -56,9 +65,10 @@ impl Message for Answer {
 /// Answers until the stream ends.
 ///
 /// # Errors
-/// If a stream fails or a line is not a valid question.
+/// If a stream fails, a line is not a valid question, or a port for greetings cannot be bound.
 pub fn serve(mut questions: impl BufRead, mut answers: impl Write) -> std::io::Result<()> {
     let mut line = String::new();
+    let mut greeter = None;
     loop {
         line.clear();
         if std::io::Read::take(&mut questions, MAX_LINE_BYTES).read_line(&mut line)? == 0 {
@@ -69,6 +79,13 @@ pub fn serve(mut questions: impl BufRead, mut answers: impl Write) -> std::io::R
                 Answer::Clocks { monotonic_ns: clock::monotonic_ns(), utc_ns: clock::utc_ns() }
             }
             Question::HostInfo(needs) => Answer::HostInfo(Box::new(HostInfo::of(&needs))),
+            Question::Greet(greeting) => {
+                let greeter = match &mut greeter {
+                    Some(greeter) => greeter,
+                    None => greeter.insert(Greeter::bind(&greeting)?),
+                };
+                Answer::Greeted { heard: greeter.greet(&greeting) }
+            }
         };
         serde_json::to_writer(&mut answers, &answer)?;
         answers.write_all(b"\n")?;

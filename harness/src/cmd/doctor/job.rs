@@ -1,4 +1,4 @@
-//! The short job with which `harness doctor` tries the network between the hosts.
+//! The short job with which `harness doctor` tries the hosts' captures.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -45,22 +45,18 @@ pub(super) async fn run(
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
     let output = output_within(command.spawn()?, TIMEOUT + TIMEOUT_PER_NODE * nodes as u32).await?;
 
-    let Ok(Summary { run, checkpoint, .. }) = serde_json::from_slice(&output.stdout) else {
-        let problem = fs::read_to_string(&log)?.lines().next_back().unwrap_or_default().to_owned();
-        let problem = format!("a short job has not started ({problem})");
-        return Ok(Err(Problem { problem, remedy: format!("read {}", log.display()) }));
+    let remedy = format!("read {}, or report this as a bug", log.display());
+    let Ok(Summary { run, .. }) = serde_json::from_slice(&output.stdout) else {
+        let cause = fs::read_to_string(&log)?.lines().next_back().unwrap_or_default().to_owned();
+        return Ok(Err(Problem { problem: format!("a short job has not started ({cause})"), remedy }));
     };
-    if run.outcome != Outcome::Completed || run.unexpected_deaths > 0 {
-        let replicas = checkpoint.map(|checkpoint| checkpoint.replicas).unwrap_or_default();
-        let left_out = (1..=nodes).zip(&inventory.hosts).filter(|(node, _)| !replicas.contains(node));
-        let names: Vec<&str> = left_out.map(|(_, host)| host.name.as_str()).collect();
-        let cause = if run.outcome == Outcome::Terminated { "it took too long" } else { &run.message };
-        let mut problem = format!("a short job has failed ({cause})");
-        if !names.is_empty() {
-            problem += &format!(", and its checkpoint has not reached {}", names.join(", "));
-        }
-        let remedy = format!("let UDP ports {learning_port} and {replication_port} pass between the hosts");
-        return Ok(Err(Problem { problem, remedy }));
+    let cause = match run.outcome {
+        Outcome::Completed => (run.unexpected_deaths > 0).then_some("a node has died"),
+        Outcome::Terminated => Some("it took too long"),
+        _ => Some(run.message.as_str()),
+    };
+    if let Some(cause) = cause {
+        return Ok(Err(Problem { problem: format!("a short job has failed ({cause})"), remedy }));
     }
 
     let mut totals = csv::Reader::from_path(run.results.join("capture_totals.csv"))?;

@@ -8,6 +8,7 @@ use std::fs;
 use anyhow::Context as _;
 use comfy_table::{Table, presets};
 use controller::host::doctor::{self, Checked, Finding, Requirements};
+use controller::host::pairs;
 use controller::host::reach::{Problem, Reach};
 use controller::progress::Progress;
 use schema::exit::Exit;
@@ -40,10 +41,18 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let checked = block_on(async { Ok(doctor::check_all(hosts, &reach, &wanted).await) })?;
     let mut findings = doctor::findings(hosts, &checked, &wanted);
 
+    if count > 1 && are_fit(&findings) {
+        let nodes = &hosts[..count.min(MAX_NODES as usize)];
+        let closed = block_on(async { Ok(pairs::check(nodes, &reach, &wanted.ports).await) })?;
+        for (found, closed) in findings.iter_mut().zip(closed) {
+            found.extend(closed);
+        }
+    }
+
     let mut job_folder = None;
     let mut job_failure = None;
-    if count > 1 && !findings.iter().flatten().any(|finding| finding.fatal) {
-        asking.note("running a short job to check the network and the captures");
+    if count > 1 && are_fit(&findings) {
+        asking.note("running a short job to check the captures");
         let folder = tempfile::Builder::new().prefix("harness-doctor-").tempdir();
         let folder = job_folder.insert(folder.context("cannot create a temporary folder")?);
         match block_on(job::run(&inventory, args.ports, folder.path()))? {
@@ -71,6 +80,10 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     };
     print(format!("to report a bug, attach {attachment}\n").as_bytes())?;
     Ok(if unfit > 0 || job_failure.is_some() { Exit::Failed } else { Exit::Success })
+}
+
+fn are_fit(findings: &[Vec<Finding>]) -> bool {
+    !findings.iter().flatten().any(|finding| finding.fatal)
 }
 
 /// Adds to each host's `findings` what is wrong with its capture. Node i has run on the i-th host.
