@@ -8,7 +8,7 @@ use controller::store::disk::STORE;
 use controller::store::resume::Earlier;
 use replication::backend::Backend;
 use schema::exit::Usage;
-use schema::experiment::{Definition, Options, values_of};
+use schema::experiment::{Definition, values_of};
 use schema::fault::replay;
 use schema::link::{self, Topology};
 use schema::plan::{Durability, Trial};
@@ -121,17 +121,6 @@ impl References {
             lines.join("\n  ")
         )))
     }
-}
-
-/// Returns whether `options` can be turned into a plan without reading a file or starting a program.
-pub(crate) fn plans_without_reading(options: &Options) -> bool {
-    let is_inert = |option: &str, value: &str| match option {
-        "backend" => !value.starts_with(external::PREFIX),
-        // Only a run uses these.
-        "app" | "data" | "python" | "run-config" | "workload" => true,
-        _ => !leads_outside(option, value, Path::new("")),
-    };
-    options.iter().all(|(option, values)| values_of(values).iter().all(|value| is_inert(option, value)))
 }
 
 fn leads_outside(option: &str, value: &str, folder: &Path) -> bool {

@@ -107,8 +107,9 @@ fn an_option_of_the_data_makes_the_stores_train() {
     assert!(compared.value("raft", "time to target") >= 2e9);
     assert!(compared.results.join("report/figures/compare-learning.svg").exists());
 
-    compared.assert_says("raft, no faults -");
-    assert!(compared.value("raft, no faults", "accuracy") > 0.0);
+    let page = fs::read_to_string(compared.results.join("report/report.md")).unwrap();
+    assert!(page.contains("| raft, no faults | - | 3/3 |"), "{page}");
+    assert!(compared.value("raft, no faults", "accuracy (synthetic)") > 0.0);
     for row in compared.trials() {
         assert_eq!(row["faults_injected"] == "0", row["store"] == "raft, no faults", "{row:?}");
     }
@@ -288,12 +289,30 @@ fn a_list_of_values_points_to_the_scan() {
 }
 
 #[test]
+fn a_bad_scan_is_refused_and_starts_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    for (scan, problem) in [
+        ("nodes", "expected OPTION=VALUE"),
+        ("=1,2", "expected OPTION=VALUE"),
+        ("nodes=5,4,5", "5 is named twice"),
+        ("nodez=4,5", "did you mean nodes?"),
+        ("nodes=5,2", "--nodes 2: "),
+        ("seed=1,2", "use --seed"),
+        ("rounds=1,2", "another argument sets --rounds too"),
+    ] {
+        let printed = harness(dir.path(), &["compare", "--simulate", "--rounds", "2", "--vary", scan]);
+        assert!(printed.code == 2 && printed.err.contains(problem), "{scan}: {}", printed.err);
+    }
+    assert!(!dir.path().join("results").exists());
+}
+
+#[test]
 fn a_scan_of_an_option_and_a_link_key_gives_numeric_columns_and_curves() {
     let dir = tempfile::tempdir().unwrap();
     let job = "--simulate --rounds 2 --fit-time 1s --parameter-bytes 20kB --repetitions 2 --link wifi-pi3";
     let compared =
         Compared::run(dir.path(), &format!("raft gossip {job} --vary nodes=5,3,4 --vary delay_ms=1,40"));
-    compared.assert_says("With delay_ms 40: There is no clear winner at any point from nodes 3 to 5.");
+    compared.assert_says("By nodes, with delay_ms 40: no clear winner from 3 to 5.");
     // Three nodes get a lower --min-fit-clients than the others, or they could not outlive the kill.
     assert!(compared.trials().iter().all(|row| row["outcome"] == "completed"), "{}", compared.text);
     assert!(compared.trials().iter().all(|row| row["link_kind"] != "medium"), "the profile is the base");

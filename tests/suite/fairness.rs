@@ -96,7 +96,10 @@ fn stores_share_every_condition_that_they_can_have() {
         for store in ["gossip", "raft-subset", "ledger"] {
             assert_eq!(shared_differences(&stores[store], &stores["raft"]), [""; 0], "{store}{options}");
         }
-        assert_eq!(shared_differences(&stores["chitchat"], &stores["raft"]), ["voter-grace"]);
+        for option in shared_differences(&stores["chitchat"], &stores["raft"]) {
+            let value = stores["chitchat"].get(option).unwrap();
+            assert!(text.contains(&format!("`--{option}` is {value} for chitchat")), "{text}");
+        }
         assert!(text.contains("`--voter-grace` is never for chitchat, but "), "{text}");
         assert!(text.contains("ledger demotes dead voters. That voids its Byzantine guarantee"), "{text}");
     }
@@ -257,16 +260,12 @@ fn released_results_are_merged_and_their_unequal_defaults_are_named() {
 }
 
 #[test]
-fn a_released_experiment_resumes_under_its_own_conditions() {
-    let desk = released_results();
-    let manifest = fs::read_to_string(desk.path("first/manifest.json")).unwrap();
-    let current = format!("\"protocols\": {}", schema::results::PROTOCOLS);
-    desk.write("first/manifest.json", &manifest.replace("\"protocols\": 5", &current));
-    forget_last_trial(&desk.path("first"));
-    desk.succeeds("experiment run first");
+fn an_experiment_without_a_record_of_its_conditions_is_not_resumed() {
+    let desk = Desk::with("", &["raft", "gossip"]);
+    desk.measure("all", "");
+    forget_last_trial(&desk.path("all"));
+    fs::remove_file(desk.path("all").join(RESOLVED)).unwrap();
 
-    for trial in ["1", "2"] {
-        let manifest = fs::read_to_string(desk.path(&format!("first/trials/{trial}/manifest.json"))).unwrap();
-        assert!(!manifest.contains("--detection-time") && !manifest.contains("--heartbeat="), "{manifest}");
-    }
+    let resumed = desk.run("experiment run all");
+    assert!(resumed.code == 2 && resumed.err.contains("does not record"), "{}", resumed.err);
 }

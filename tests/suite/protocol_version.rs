@@ -14,12 +14,7 @@ use crate::rows;
 const EXPERIMENT: &str = r#"
     name = "protocols"
     details = false
-    stores = [
-        { name = "raft", options = { backend = "raft" } },
-        { name = "raft-subset", options = { backend = "raft-subset" } },
-        { name = "gossip", options = { backend = "gossip" } },
-        { name = "ledger", options = { backend = "ledger" } },
-    ]
+    stores = [{ name = "BACKEND", options = { backend = "BACKEND" } }]
     settings = [{ name = "Kill", vary = { parameter-bytes = ["20kB", "1MB"] } }]
 
     [options]
@@ -32,17 +27,27 @@ const EXPERIMENT: &str = r#"
     link = "rate_mbit_per_s=20,delay_ms=5"
     fault = "kill@aggregator,round:3"
 "#;
+const BACKENDS: [&str; 4] = ["raft", "raft-subset", "gossip", "ledger"];
 const COLUMNS: [&str; 4] = ["job_ns", "put_ns", "recovery_ns", "replication_bytes"];
 /// The relative change that makes earlier results outdated.
 const TOLERANCE: f64 = 0.02;
 
-#[test]
-fn the_protocols_behave_as_recorded_for_their_version() {
+/// Returns the table of trials. Each backend has an experiment of its own, in which it keeps its defaults.
+fn simulate(backend: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("protocols.toml"), EXPERIMENT).unwrap();
+    fs::write(dir.path().join("protocols.toml"), EXPERIMENT.replace("BACKEND", backend)).unwrap();
     let printed = harness(dir.path(), &["experiment", "run", "protocols.toml"]);
     assert_eq!(printed.code, 0, "{}", printed.err);
-    let table = only_folder(&dir.path().join("results/protocols")).join("trials.csv");
+    fs::read_to_string(only_folder(&dir.path().join("results/protocols")).join("trials.csv")).unwrap()
+}
+
+#[test]
+fn the_protocols_behave_as_recorded_for_their_version() {
+    let [mut text, others @ ..] = BACKENDS.map(simulate);
+    text.extend(others.iter().map(|table| table.split_once('\n').unwrap().1));
+    let dir = tempfile::tempdir().unwrap();
+    let table = dir.path().join("trials.csv");
+    fs::write(&table, text).unwrap();
 
     // An existing recording is never replaced, so a change in behaviour needs a new version.
     let recording =

@@ -183,7 +183,12 @@ fn single_runs_are_compared_by_job_with_a_warning_if_that_is_unfair() {
     let files = report(dir.path(), "out", &[dir.path().join("runs").to_str().unwrap()]);
     let markdown =
         String::from_utf8(["report.md", "details.md"].map(|page| files[page].clone()).concat()).unwrap();
-    for part in ["| gossip | raft |", "nodes 4", "`--payload` is digest for gossip, but inline for raft"] {
+    for part in [
+        "| gossip | raft |",
+        "| Runs: nodes 4 |",
+        "Results by nodes",
+        "`--payload` is digest for gossip, but inline for raft",
+    ] {
         assert!(markdown.contains(part), "{part} in {markdown}");
     }
 }

@@ -10,8 +10,10 @@ use crate::comparison::{Comparison, Sweep};
 pub(crate) struct Scan<'a> {
     /// `None` if the points only have names. They are then numbered from 0.
     pub(crate) axis: Option<&'a Axis>,
+    /// What changes from one stop to the next.
+    pub(crate) along: String,
     /// The values of the sweep's other options, such as `delay_ms 5`. May be empty.
-    pub(crate) others: String,
+    others: String,
     /// At least two, in ascending order.
     pub(crate) stops: Vec<(f64, &'a Comparison<'a>)>,
 }
@@ -29,7 +31,9 @@ impl<'a> Scan<'a> {
             let others = others(sweep.setting, &stop.1.point, &axis.option);
             match scans.iter_mut().find(|scan| scan.others == others) {
                 Some(scan) => scan.stops.push(stop),
-                None => scans.push(Self { axis: Some(axis), others, stops: vec![stop] }),
+                None => {
+                    scans.push(Self { axis: Some(axis), along: axis.name.clone(), others, stops: vec![stop] })
+                }
             }
         }
 
@@ -45,10 +49,20 @@ impl<'a> Scan<'a> {
         let numeric = Self::numeric(sweep);
         let measured = sweep.comparisons.iter().filter(|it| !it.cells.is_empty());
         let stops = Vec::from_iter(measured.enumerate().map(|(index, it)| (index as f64, it)));
-        if numeric.is_empty() && stops.len() > 1 {
-            vec![Self { axis: None, others: String::new(), stops }]
-        } else {
-            numeric
+        if !numeric.is_empty() || stops.len() < 2 {
+            return numeric;
+        }
+
+        let Setting { name, scans, .. } = sweep.setting;
+        let along = if scans.is_empty() { name.to_lowercase() } else { scans.join(" and ") };
+        vec![Self { axis: None, along, others: String::new(), stops }]
+    }
+
+    /// Returns a text such as `nodes, with delay_ms 5`.
+    pub(crate) fn title(&self) -> String {
+        match self.others.as_str() {
+            "" => self.along.clone(),
+            others => format!("{}, with {others}", self.along),
         }
     }
 

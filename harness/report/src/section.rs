@@ -121,14 +121,17 @@ fn introduction(definition: &Definition, sweeps: &[Sweep]) -> Vec<Block> {
 }
 
 /// Says where the winner changes in each sweep, if the stores are ranked.
-fn winners(definition: &Definition, sweeps: &[Sweep]) -> Option<Block> {
-    let mut sentences = Vec::new();
+fn winners(definition: &Definition, sweeps: &[Sweep]) -> Vec<Block> {
+    let mut paragraphs = Vec::new();
     for sweep in sweeps.iter().filter(|_| definition.rank) {
-        let setting = if sweeps.len() > 1 { format!("{}. ", sweep.setting.name) } else { String::new() };
-        sentences
-            .extend(Scan::all(sweep).iter().filter_map(verdict::changes).map(|it| format!("{setting}{it}")));
+        for scan in Scan::all(sweep) {
+            let name = &sweep.setting.name;
+            let is_clear = sweeps.len() == 1 || name.eq_ignore_ascii_case(&scan.along);
+            let setting = if is_clear { String::new() } else { format!("{name}. ") };
+            paragraphs.extend(verdict::winners(&scan).map(|text| Block::Paragraph(setting + &text)));
+        }
     }
-    (!sentences.is_empty()).then_some(Block::List(sentences))
+    paragraphs
 }
 
 fn main_metrics(definition: &Definition, sweeps: &[Sweep]) -> Vec<Metric> {

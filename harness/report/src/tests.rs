@@ -267,8 +267,7 @@ fn a_scan_says_where_the_winner_changes() {
         }
     }
 
-    let expected = "The winner changes between nodes 30 and 100, from a to no clear winner; and between nodes 100 and \
-                    300, from no clear winner to b.";
+    let expected = "By nodes: a wins from 10 to 30, then no clear winner at 100, then b wins at 300.";
     assert!(overview(&scan).contains(expected), "{}", overview(&scan));
 }
 

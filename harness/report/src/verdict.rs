@@ -183,39 +183,30 @@ fn partition_risk(cell: &Cell) -> String {
     format!("{} does not promise to keep checkpoints in a network partition.", cell.store)
 }
 
-/// Says where the winner changes along `scan`. Returns nothing if fewer than two of its points are ranked.
-pub(crate) fn changes(scan: &Scan) -> Option<String> {
-    let winners = scan.stops.iter().filter_map(|&stop| {
+/// Says who wins in which part of `scan`. Returns nothing if fewer than two of its points are ranked.
+pub(crate) fn winners(scan: &Scan) -> Option<String> {
+    let ranked = scan.stops.iter().filter_map(|&stop| {
         let ranking = Ranking::at(stop.1, true);
-        let winner = match &ranking.best[..] {
+        let outcome = match &ranking.best[..] {
             [] => return None,
-            [_, _, ..] if ranking.defeats.is_empty() && ranking.unfinished.is_empty() => None,
-            best => Some(names(best)),
+            [only] => format!("{} wins", only.store),
+            _ if ranking.defeats.is_empty() && ranking.unfinished.is_empty() => "no clear winner".into(),
+            best => format!("{} win", names(best)),
         };
-        Some((scan.name(stop), winner))
+        Some((scan.name(stop), outcome))
     });
-    let winners = Vec::from_iter(winners);
-    let [(first, winner), .., (last, _)] = &winners[..] else { return None };
+    let ranked = Vec::from_iter(ranked);
+    if ranked.len() < 2 {
+        return None;
+    }
 
-    let option = scan.axis.map(|axis| format!("{} ", axis.name)).unwrap_or_default();
-    let name = |winner: &Option<String>| winner.clone().unwrap_or_else(|| "no clear winner".into());
-    let changes = winners.windows(2).filter(|pair| pair[0].1 != pair[1].1).map(|pair| {
-        format!(
-            "between {option}{} and {}, from {} to {}",
-            pair[0].0,
-            pair[1].0,
-            name(&pair[0].1),
-            name(&pair[1].1)
-        )
+    let parts = ranked.chunk_by(|(_, a), (_, b)| a == b).map(|part| match part {
+        [(first, outcome), .., (last, _)] if scan.axis.is_some() => {
+            format!("{outcome} from {first} to {last}")
+        }
+        _ => format!("{} at {}", part[0].1, listed(&Vec::from_iter(part.iter().map(|(name, _)| name)))),
     });
-
-    let changes = Vec::from_iter(changes);
-    let others = if scan.others.is_empty() { String::new() } else { format!("With {}: ", scan.others) };
-    Some(match winner {
-        _ if !changes.is_empty() => format!("{others}The winner changes {}.", changes.join("; and ")),
-        Some(best) => format!("{others}The winner is {best} at every point from {option}{first} to {last}."),
-        None => format!("{others}There is no clear winner at any point from {option}{first} to {last}."),
-    })
+    Some(format!("By {}: {}.", scan.title(), Vec::from_iter(parts).join(", then ")))
 }
 
 fn names(cells: &[&Cell]) -> String {

@@ -63,10 +63,7 @@ struct BackendParser(PossibleValuesParser);
 impl BackendParser {
     fn new() -> Self {
         let own = own_backends().map(|backend| PossibleValue::new(backend.name).help(as_help(backend.about)));
-        let systems = external::BUILT_IN.iter().filter_map(|name| System::built_in(name));
-        let systems = systems.map(|system| {
-            PossibleValue::new(system.name().to_owned()).help(format!("External: {}", system.about()))
-        });
+        let systems = external::BUILT_IN.iter().map(|name| PossibleValue::new(*name).help("Real systems"));
         let any =
             PossibleValue::new("external:DIR").help("Your own adapter; see `harness docs add-a-system`");
         Self(own.chain(systems).chain([any]).into())
@@ -136,21 +133,20 @@ impl OptionGroup for BackendOptions {
 /// The backend and its options.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub(super) struct BackendArgs {
-    /// How the nodes replicate checkpoints and elect the aggregator.
+    /// What replicates checkpoints and elects the aggregator.
     #[arg(long, value_parser = BackendParser::new(), default_value = "raft", help_heading = "Replication")]
     pub(super) backend: BackendArg,
     /// Simultaneous failures that the store must tolerate.
     #[arg(long, value_name = "N", help_heading = "Replication")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_SIMULATED_NODES))]
     survive: Option<u64>,
-    /// Choose the election timeout so that, on average, the first node suspects the aggregator after this silence.
+    /// Mean time until a failure is suspected; sets the election timeout.
     #[arg(long, value_name = "DURATION", value_parser = super::values::seconds)]
     #[arg(conflicts_with = "election-timeout", help_heading = "Replication")]
     detection_time: Option<Duration>,
     #[command(flatten)]
     pub(super) options: Given<BackendOptions>,
-    /// Override a node's measured hardware, by which raft-subset, gossip and --policy suitability rank nodes.
-    /// Repeatable.
+    /// Override a node's hardware for raft-subset, gossip and --policy suitability. Repeatable.
     #[arg(long, value_name = "NODE:cpu=MB/s,memory=BYTES,bandwidth=BITS,mains=yes|no")]
     #[arg(help_heading = "Replication")]
     pub(super) suitability: Vec<Override>,

@@ -17,7 +17,7 @@ use super::hosts::{HostArgs, PortArgs};
 /// The options of every command that starts a cluster.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub(crate) struct ClusterArgs {
-    /// Number of nodes: 2 to 244, or up to 2000 in a simulation [default: 10; on remote hosts, one per host].
+    /// 2 to 244 nodes, or 2000 simulated [default: 10; one per remote host].
     #[arg(long, value_name = "N", help_heading = "Run")]
     pub(crate) nodes: Option<u64>,
     /// Seed for all random choices, saved with the results [default: random].
@@ -45,11 +45,10 @@ pub(crate) struct ClusterArgs {
     /// your own file.
     #[arg(long, value_name = "NAME|PATH", help_heading = "Hosts and network")]
     pub(super) topology: Option<String>,
-    /// Let the seed decide which id a node of --topology, --availability or --fault gets.
+    /// Let the seed assign the ids of --topology, --availability and --fault.
     #[arg(long, help_heading = "Hosts and network")]
     pub(super) shuffle_ids: bool,
-    /// The /24 network, in which node i has the address 10+i [default: 127.0.0.0, or 10.0.0.0 with --placement
-    /// netns].
+    /// The /24 network; node i has the address 10+i [default: 127.0.0.0; 10.0.0.0 with netns].
     #[arg(long, value_name = "A.B.C.0", help_heading = "Hosts and network")]
     pub(super) network: Option<Ipv4Addr>,
     #[command(flatten, next_help_heading = "Hosts and network")]

@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 
+use clap::builder::PossibleValue;
 use clap::{Arg, Command, ValueEnum as _};
 use schema::shell::program;
 
@@ -50,7 +51,7 @@ static RUN: Help = Help {
         BACKEND,
         ELECTION_TIMEOUT,
         ("durability", "Where stores are kept"),
-        ("engine", "What trains the model"),
+        ("client", "Train your own model, from a Python file"),
         ("parameter-bytes", "With --engine none"),
         ("fit-time", "Least time per round"),
         ("fraction-train", "Share that trains"),
@@ -251,9 +252,12 @@ fn long_help(argument: &Arg) -> String {
         text = format!("{} {DEFAULT_PREFIX}{}]", text.trim_end(), default.display());
     }
     if !argument.is_hide_possible_values_set() {
-        for value in argument.get_possible_values() {
-            if let Some(help) = value.get_help().filter(|_| !value.is_hide_set()) {
-                let _ = write!(text, "\n- {}: {help}", value.get_name());
+        let mut values = argument.get_possible_values();
+        values.retain(|value| !value.is_hide_set());
+        for alike in values.chunk_by(|a, b| a.get_help() == b.get_help()) {
+            if let Some(help) = alike[0].get_help() {
+                let names = Vec::from_iter(alike.iter().map(PossibleValue::get_name));
+                let _ = write!(text, "\n- {}: {help}", names.join(", "));
             }
         }
     }

@@ -10,14 +10,13 @@ use schema::inventory::{DEFAULT_PROGRAM, Inventory, Launcher, Source};
 /// Hosts that nodes run on.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct HostArgs {
-    /// Ansible inventory (INI or YAML) that lists the remote hosts. Node i runs on the i-th host. See
-    /// `harness docs boards`.
+    /// Ansible inventory (INI or YAML); node i runs on the i-th host. See `harness docs boards`.
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
     /// Use only the hosts in this inventory group [default: all].
     #[arg(long, value_name = "NAME", requires = "inventory", conflicts_with = "hosts")]
     pub group: Option<String>,
-    /// The remote hosts, instead of --inventory. An address overrides the one that NAME resolves to.
+    /// The remote hosts, with optional addresses, instead of --inventory.
     #[arg(long, value_name = "NAME[=A.B.C.D],...", conflicts_with = "inventory")]
     pub hosts: Option<String>,
     /// Path of this program on the --hosts.

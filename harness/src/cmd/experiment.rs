@@ -9,7 +9,7 @@ use controller::place::netns::Namespace;
 use controller::record::Outcome;
 use report::{Report, Table, load};
 use schema::exit::{Exit, Usage, print_error, print_warning, print_warnings, printable};
-use schema::experiment::{DEFINITION, Definition, RESOLVED, show_value};
+use schema::experiment::{DEFINITION, Definition, ResolvedCell, show_value};
 use schema::plan::options::{Scope, scope_of};
 use schema::shell::{self, program};
 use schema::units::show_ns;
@@ -21,7 +21,7 @@ use crate::experiment::manifest::Manifest;
 use crate::experiment::merge::Parts;
 use crate::experiment::recorder::Recorder;
 use crate::experiment::schedule::{Schedule, estimate_ns};
-use crate::experiment::{options, shipped, study};
+use crate::experiment::{options, shipped};
 use crate::preflight;
 use crate::trust::References;
 
@@ -66,13 +66,7 @@ impl ExperimentShowArgs {
 
         let references = References::of_experiment(&definition, &manifest.folder);
         references.approve(dir, self.trust)?;
-        let folder = if references.is_empty() { &here } else { &manifest.folder };
-        if dir.join(RESOLVED).exists() {
-            Schedule::new(definition, folder)
-        } else {
-            // The remaining trials must be like the finished ones.
-            Schedule::as_written(definition, folder)
-        }
+        Schedule::new(definition, if references.is_empty() { &here } else { &manifest.folder })
     }
 
     /// Reads the definition, and applies the command line's changes.
@@ -209,7 +203,7 @@ fn print_outcome(dir: &Path, manifest: &Manifest) -> anyhow::Result<Exit> {
 }
 
 fn print_overview(dir: &Path) -> anyhow::Result<()> {
-    let study = study::read(&[dir.to_owned()])?;
+    let study = load::read(&[dir.to_owned()])?;
     let overview = printable(&terminal::blocks(&Report::overview(&study), terminal::width()));
     let dir = dir.display();
     print(format!("\n{overview}results: {dir}\npage with figures: {} report {dir}\n", program()).as_bytes())
@@ -256,27 +250,22 @@ fn list() -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
+/// Lists the conditions that are equal in `cells`, of which there is at least one.
+fn shared_conditions(cells: &[ResolvedCell]) -> String {
+    let shared = cells[0].resolved.options.iter().filter(|(option, value)| {
+        scope_of(option) == Scope::Shared && cells.iter().all(|cell| cell.resolved.get(option) == Some(value))
+    });
+    Vec::from_iter(shared.map(|(option, value)| format!("{option} = {value:?}"))).join(", ")
+}
+
 fn show(args: &ExperimentShowArgs) -> anyhow::Result<Exit> {
-    let Schedule { definition, cells, trials, .. } = args.schedule()?;
+    let Schedule { definition, cells, resolved, trials, .. } = args.schedule()?;
 
     let mut text = toml::to_string(&definition)?;
     writeln!(text, "\n# The conditions that all stores share:")?;
-    for point in
-        cells.chunk_by(|a, b| (&a.record.setting, &a.record.point) == (&b.record.setting, &b.record.point))
-    {
-        let first = &point[0].record;
-        let is_shared = |(option, value): &(&String, &String)| {
-            scope_of(option) == Scope::Shared
-                && point.iter().all(|cell| cell.record.resolved.get(option) == Some(value))
-        };
-        let shared = first.resolved.options.iter().filter(is_shared);
-        let shared = Vec::from_iter(shared.map(|(option, value)| format!("{option} = {value:?}")));
-        writeln!(
-            text,
-            "# {}: {}",
-            format!("{} {}", first.setting, first.point).trim_end(),
-            shared.join(", ")
-        )?;
+    for point in resolved.chunk_by(|a, b| a.setting == b.setting && a.point == b.point) {
+        let label = format!("{} {}", point[0].setting, point[0].point);
+        writeln!(text, "# {}: {}", label.trim_end(), shared_conditions(point))?;
     }
 
     let estimate = show_ns(estimate_ns(&trials));

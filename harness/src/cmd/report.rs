@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use controller::record::OwnerGuard;
-use report::{Document, Report, publish};
+use report::{Document, Report, load, publish};
 use schema::exit::{Exit, Usage, printable};
 
 use super::print;
 use crate::cli::ReportArgs;
-use crate::experiment::study;
 use crate::preflight;
 
 /// Default output folder for a report on several folders.
@@ -20,7 +19,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.dirs));
     let document = args.splice.as_deref().map(read_document).transpose()?;
 
-    let study = study::read(&args.dirs)?;
+    let study = load::read(&args.dirs)?;
     preflight::check_writable("--out", &out)?;
     let report = Report::of(&study)?;
 

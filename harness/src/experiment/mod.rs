@@ -21,5 +21,4 @@ mod progress;
 pub(crate) mod recorder;
 pub(crate) mod schedule;
 pub(crate) mod shipped;
-pub(crate) mod study;
 pub mod tables;

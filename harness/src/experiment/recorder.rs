@@ -52,7 +52,12 @@ impl<'a> Recorder<'a> {
             let problem = "it was started with another version of the protocols";
             return Err(Usage::option("experiment", dir.display(), problem, "start a new one").into());
         }
-        if let Some(change) = ResolvedCell::first_change(&schedule.resolved, &load::resolved(dir)?) {
+        let recorded = load::resolved(dir)?;
+        if recorded.is_empty() {
+            let problem = "it does not record what its stores ran with";
+            return Err(Usage::option("experiment", dir.display(), problem, "start a new one").into());
+        }
+        if let Some(change) = ResolvedCell::first_change(&schedule.resolved, &recorded) {
             let problem = format!("an input has changed since it was started: {change}");
             let remedy = "restore that input, or start a new experiment";
             return Err(Usage::option("experiment", dir.display(), problem, remedy).into());

@@ -140,22 +140,13 @@ pub(crate) struct Schedule {
 impl Schedule {
     /// Gives the stores of `definition` the same conditions, and validates every cell. The error lists the invalid ones.
     pub(crate) fn new(definition: Definition, folder: &Path) -> Result<Self, Usage> {
-        Self::with(definition, folder, conditions::share)
-    }
-
-    /// Like [`new`](Self::new), but each store keeps its defaults, as in the results of version 0.1.0.
-    pub(crate) fn as_written(definition: Definition, folder: &Path) -> Result<Self, Usage> {
-        Self::with(definition, folder, |_, _| ())
-    }
-
-    fn with(definition: Definition, folder: &Path, adjust: fn(&mut [Cell], &Path)) -> Result<Self, Usage> {
         let mut skips = definition.stores.iter().map(|store| &store.skip);
         if let Some(error) = skips.find_map(options::misspelled) {
             return Err(Usage(format!("experiment {}: skip {error}", definition.name)));
         }
 
         let mut planned = definition.cells();
-        adjust(&mut planned, folder);
+        conditions::share(&mut planned, folder);
 
         let mut inputs = Inputs::default();
         let mut cells = Vec::new();

@@ -38,20 +38,18 @@ pub(super) fn draw(sweep: &Sweep, scan: &Scan, metrics: &[Metric]) -> Option<Fig
     let stores = sweep.stores();
     let keys = Vec::from_iter(stores.iter().enumerate().map(|(index, store)| style(index).key(store)));
     let (legend, top) = legend(&keys, 0.0);
-    let along = scan.axis.map_or(&sweep.setting.name, |axis| &axis.name);
     let panels = metrics.iter().enumerate().map(|(index, metric)| {
         let left = WIDTH / COLUMNS as f64 * (index % COLUMNS) as f64;
         let y = top + 30.0 + PANEL_HEIGHT * (index / COLUMNS) as f64;
         Panel::new(scan, *metric, Area { x: left + 68.0, y, w: 290.0, h: PANEL_HEIGHT - 85.0 })
-            .draw(&stores, along)
+            .draw(&stores, &scan.along)
     });
 
-    let others = if scan.others.is_empty() { String::new() } else { format!(", with {}", scan.others) };
     let of_metric =
         |metric: Metric| cells().filter_map(move |it| Datum::of_cell(it, metric, &sweep.setting.name));
     Some(Figure {
         id: "sweep".into(),
-        title: format!("Results by {}{others}", along.to_lowercase()),
+        title: format!("Results by {}", scan.title()),
         caption: String::new(),
         how: "Durations are medians of the finished trials, and other values are means. Vertical bars are 95 % \
               confidence intervals."

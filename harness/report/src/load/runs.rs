@@ -13,6 +13,8 @@ use super::folder::{Folder, SUMMARY, read_json, refuse};
 use crate::study::{Experiment, Trial};
 
 const SETTING: &str = "Runs";
+/// Options whose defaults follow from the rest of the job. They name a point only if a run has chosen them.
+const DERIVED: [&str; 2] = ["min-fit-clients", "round-deadline"];
 
 struct Run {
     trial: Trial,
@@ -28,7 +30,9 @@ pub(super) fn combine(folders: &[&Folder]) -> Result<Experiment, Usage> {
     }
     runs.sort_by_key(|Run { trial: Trial { row, .. }, .. }| (row.nodes, row.rounds, row.parameter_bytes));
 
-    let varied = varied_options(&runs);
+    let mut varied = varied_options(&runs);
+    varied
+        .retain(|option| !DERIVED.contains(&option.as_str()) || folders.iter().any(|it| may_set(it, option)));
     let mut setting =
         Setting { name: SETTING.into(), scans: Vec::from_iter(varied.clone()), ..Setting::default() };
     let mut trials = Vec::new();
@@ -93,7 +97,7 @@ fn read(folder: &Folder) -> Result<Run, Usage> {
 }
 
 /// Returns the options that separate points: those of the job that differ at all, and any others that differ
-/// between runs of the same job and store. Defaults that merely follow from the job or store are left out.
+/// between runs of the same job and store.
 fn varied_options(runs: &[Run]) -> BTreeSet<String> {
     let mut varied = BTreeSet::new();
     for (index, a) in runs.iter().enumerate() {
@@ -107,6 +111,12 @@ fn varied_options(runs: &[Run]) -> BTreeSet<String> {
         }
     }
     varied
+}
+
+/// Returns whether the command of the run in `folder` names `option`, or takes its options from another run.
+fn may_set(folder: &Folder, option: &str) -> bool {
+    let command = folder.manifest["command"].as_str().unwrap_or_default();
+    [option, "plan", "resume"].iter().any(|name| command.contains(&format!(" --{name}")))
 }
 
 fn point(resolved: &Resolved, varied: &BTreeSet<String>) -> Point {

@@ -84,9 +84,18 @@ impl Resolved {
     /// Says how this differs from `earlier`, which should have been the same trial.
     #[must_use]
     pub fn change_from(&self, earlier: &Self) -> Option<String> {
-        let option = self.differences(earlier).into_iter().find(|option| *option != INTERPRETER)?;
-        let [now, before] = [self, earlier].map(|it| abbreviated(it.get(option).unwrap_or("none")));
-        Some(format!("--{option} is {now} instead of {before}"))
+        let mut changed = self.differences(earlier);
+        changed.remove(INTERPRETER);
+        // The stores' defaults follow from the job, and would only hide the cause.
+        if changed.iter().any(|option| scope_of(option) == Scope::Job) {
+            changed.retain(|option| scope_of(option) == Scope::Job);
+        }
+
+        let describe = |option: &&str| {
+            let [now, before] = [self, earlier].map(|it| abbreviated(it.get(option).unwrap_or("none")));
+            format!("--{option} is {now} instead of {before}")
+        };
+        (!changed.is_empty()).then(|| Vec::from_iter(changed.iter().map(describe)).join(", and "))
     }
 }
 

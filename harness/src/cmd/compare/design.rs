@@ -23,8 +23,6 @@ use crate::experiment::schedule::Schedule;
 /// The fewest samples whose median has a 95 % interval.
 const REAL_REPETITIONS: u64 = 6;
 const SIMULATED_REPETITIONS: u64 = 10;
-/// The options of `run` that apply to the comparison as a whole, and not to its trials.
-const OWN_OPTIONS: [&str; 4] = ["seed", "out", "json", "quiet"];
 /// What the second table shows, as far as it was measured.
 const FURTHER_METRICS: [Metric; 6] = [
     Metric::Accuracy,
@@ -38,7 +36,7 @@ const FURTHER_METRICS: [Metric; 6] = [
 /// Returns the experiment that `args` ask for. Relative paths start at `folder`.
 pub(super) fn definition(args: &CompareArgs, folder: &Path) -> Result<Definition, Usage> {
     let mut given = args.run.options.clone();
-    given.retain(|option, _| !OWN_OPTIONS.contains(&option));
+    given.retain(|option, _| !scan::OWN_OPTIONS.contains(&option));
     if let Some(backend) = given.get("backend") {
         let remedy = "name the stores without an option, as in `compare raft gossip`";
         return Err(Usage::option("--backend", show_value(backend), "not an option of `compare`", remedy));

@@ -1,10 +1,13 @@
 //! `--vary`: the points at which `compare` repeats its comparison.
 
 use schema::exit::Usage;
-use schema::experiment::{Definition, Options, Point, Setting};
+use schema::experiment::{Definition, Options, Point, Setting, show_value};
 
 use crate::cli::CompareArgs;
 use crate::experiment::options::parse_values;
+
+/// The options of `run` that apply to the comparison as a whole, and not to its trials.
+pub(super) const OWN_OPTIONS: [&str; 4] = ["seed", "out", "json", "quiet"];
 
 /// Returns the setting that has a point for each combination of the varied values.
 pub(super) fn setting(args: &CompareArgs) -> Result<Setting, Usage> {
@@ -12,9 +15,15 @@ pub(super) fn setting(args: &CompareArgs) -> Result<Setting, Usage> {
         Definition { name: "compare".into(), stores: args.stores.clone(), ..Definition::default() };
     for text in &args.vary {
         let refuse = |problem: &str, remedy: &str| Err(Usage::option("--vary", text, problem, remedy));
-        let Some((option, values)) = text.trim_start_matches('-').split_once('=') else {
+        let parts = text.trim_start_matches('-').split_once('=');
+        let Some((option, values)) =
+            parts.filter(|(option, values)| !option.is_empty() && !values.is_empty())
+        else {
             return refuse("expected OPTION=VALUE,VALUE", "use for example --vary nodes=10,30");
         };
+        if OWN_OPTIONS.contains(&option) || option == "repetitions" {
+            return refuse("the whole comparison has one value of it", &format!("use --{option}"));
+        }
         if option == "backend" {
             return refuse("backends are compared anyway", "name them as in `compare raft gossip`");
         }
@@ -22,13 +31,14 @@ pub(super) fn setting(args: &CompareArgs) -> Result<Setting, Usage> {
             return refuse(&format!("another argument sets --{option} too"), "leave one of them out");
         }
 
-        let mut values = parse_values(option, values);
-        for value in &mut values {
-            if let Some(trimmed) = value.as_str().map(str::trim) {
-                *value = trimmed.into();
+        let scanned = definition.settings[0].vary.entry(option.into()).or_default();
+        for value in parse_values(option, values) {
+            let value = value.as_str().map_or(value.clone(), |text| text.trim().into());
+            if scanned.contains(&value) {
+                return refuse(&format!("{} is named twice", show_value(&value)), "name each value once");
             }
+            scanned.push(value);
         }
-        definition.settings[0].vary.entry(option.into()).or_default().extend(values);
     }
 
     // This limits the number of points, before any is built.
