@@ -65,8 +65,8 @@ pub struct RunArgs {
     /// Add or remove a node, with WHO and WHEN as for --fault. Repeatable.
     #[arg(long, value_name = "join@WHEN|leave@WHO,WHEN", help_heading = "Faults")]
     pub(super) member: Vec<Change>,
-    /// Replay a trace of when machines joined and failed, with at most --nodes at a time. spot is a built-in
-    /// example. See `harness docs networks`.
+    /// Replay a trace of when machines joined and failed, with at most --nodes at a time. spot is built in.
+    /// See `harness docs networks`.
     #[arg(long, value_name = "spot|FILE", conflicts_with_all = ["fault", "member"], help_heading = "Faults")]
     pub(super) availability: Option<String>,
     /// Replay the trace this many times as fast [default: 1].

@@ -15,7 +15,6 @@ use super::options::validate;
 const DETECTION: &str = "detection-time";
 const TIMEOUT: &str = "election-timeout";
 const ADAPTIVE: &str = "adaptive-timeout";
-const MODEL_SIZE: &str = "parameter-bytes";
 /// Advantages that only some stores can have. If one lacks it, all go without.
 const LEVELLED: [&str; 3] = ["durability", "no-reuse", ADAPTIVE];
 
@@ -31,28 +30,15 @@ pub(super) fn share(cells: &mut [Cell], folder: &Path) {
 fn share_at_point(cells: &mut [Cell], backend: Option<&Value>, folder: &Path) {
     let common = common_options(cells);
     // An invalid cell is reported as the user wrote it.
-    let mut valid: Vec<(&mut Cell, Resolved)> = cells
-        .iter_mut()
-        .filter_map(|cell| resolve(cell.options.clone(), None, folder).map(|own| (cell, own)))
-        .collect();
-    let compared = || valid.iter().filter(|(cell, _)| cell.store.is_compared());
+    let with_defaults =
+        cells.iter_mut().filter_map(|cell| resolve(&cell.options, folder).map(|own| (cell, own)));
+    let valid = Vec::from_iter(with_defaults);
 
-    let mut reference = common.clone();
-    reference.retain(|option, _| option == TIMEOUT || scope_of(option) != Scope::Store);
-    reference.extend(backend.map(|backend| ("backend".into(), backend.clone())));
-    let Some(mut shared) = resolve(reference, compared().next().map(|(_, own)| own), folder)
-        .or_else(|| Some(compared().next()?.1.clone()))
-    else {
-        return;
-    };
-
-    for option in LEVELLED {
-        let mut unchosen = compared().filter(|(cell, _)| !has_chosen(&cell.options, option));
-        if let Some((_, limited)) = unchosen.find(|(_, own)| own.get(option) != shared.get(option)) {
-            shared.options.remove(option);
-            shared.options.extend(limited.get(option).map(|value| (option.into(), value.into())));
-        }
-    }
+    let compared = valid.iter().filter(|(cell, _)| cell.store.is_compared());
+    let compared = Vec::from_iter(compared.map(|(cell, own)| (&cell.options, own)));
+    let Some((_, first)) = compared.first() else { return };
+    let mut shared = reference(&common, backend, folder).unwrap_or_else(|| (*first).clone());
+    level(&mut shared, &compared);
 
     // A detection time changes the defaults of the other timers, so it goes first. It also turns adaptive timeouts
     // off, for which there is no option.
@@ -63,33 +49,48 @@ fn share_at_point(cells: &mut [Cell], backend: Option<&Value>, folder: &Path) {
     conditions.retain(|(option, _)| scope_of(option) == Scope::Shared && !common.contains_key(*option));
     conditions.sort_by_key(|(option, _)| *option != DETECTION);
 
-    for (cell, own) in &mut valid {
+    for (cell, mut own) in valid {
         let written = cell.options.clone();
         for &(option, value) in &conditions {
             let is_needed = if option == DETECTION { needs_timeouts } else { own.get(option) != Some(value) };
-            if !is_needed || has_chosen(&written, option) {
-                continue;
-            }
-
-            let mut options = cell.options.clone();
-            options.insert(option.clone(), if value == ON { true.into() } else { value.as_str().into() });
-            if let Some(resolved) =
-                resolve(options.clone(), Some(own), folder).filter(|it| it.get(option) == Some(value))
-            {
-                cell.options = options;
-                *own = resolved;
+            if is_needed && !has_chosen(&written, option) {
+                own = adopt(&mut cell.options, option, value, folder).unwrap_or(own);
             }
         }
     }
 }
 
-/// Resolves `options`, if they are valid. `sibling` is a trial of the same job.
-fn resolve(mut options: Options, sibling: Option<&Resolved>, folder: &Path) -> Option<Resolved> {
-    // Finding the size of the federated job's model again could run the user's code.
-    if let Some(bytes) = sibling.filter(|it| it.get("workload").is_none()).and_then(|it| it.get(MODEL_SIZE)) {
-        options.entry(MODEL_SIZE).or_insert(bytes.into());
+/// Resolves the `common` options for `backend`, or else for the default backend, if it can run them.
+fn reference(common: &Options, backend: Option<&Value>, folder: &Path) -> Option<Resolved> {
+    let mut options = common.clone();
+    options.retain(|option, _| option == TIMEOUT || scope_of(option) != Scope::Store);
+    options.extend(backend.map(|backend| ("backend".into(), backend.clone())));
+    resolve(&options, folder)
+}
+
+/// Takes from `shared` the advantages that one of `stores` lacks without having chosen to.
+fn level(shared: &mut Resolved, stores: &[(&Options, &Resolved)]) {
+    for option in LEVELLED {
+        let mut unchosen = stores.iter().filter(|(written, _)| !has_chosen(written, option));
+        if let Some((_, limited)) = unchosen.find(|(_, own)| own.get(option) != shared.get(option)) {
+            shared.options.remove(option);
+            shared.options.extend(limited.get(option).map(|value| (option.into(), value.into())));
+        }
     }
-    Some(Resolved::of(&validate(&options, folder).ok()?.trial))
+}
+
+/// Sets `option` in a store's `options` and resolves them again, unless the store refuses or ignores that `value`.
+fn adopt(options: &mut Options, option: &str, value: &str, folder: &Path) -> Option<Resolved> {
+    let mut changed = options.clone();
+    changed.insert(option.into(), if value == ON { true.into() } else { value.into() });
+    let resolved = resolve(&changed, folder).filter(|it| it.get(option) == Some(value))?;
+    *options = changed;
+    Some(resolved)
+}
+
+/// Resolves `options`, if they are valid.
+fn resolve(options: &Options, folder: &Path) -> Option<Resolved> {
+    Some(Resolved::of(&validate(options, folder).ok()?.trial))
 }
 
 /// Returns the options that all compared stores among `cells` have.
