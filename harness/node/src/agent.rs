@@ -98,7 +98,9 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
 
     let spool = supervisor.spool.take();
     let models = spool.as_ref().map(|folder| Spool(folder.path().into()).names()).unwrap_or_default();
-    if !models.is_empty() && supervisor.killed.is_none() {
+    let has_models = !models.is_empty();
+    let is_killed = supervisor.killed.is_some();
+    if has_models && !is_killed {
         supervisor.send_surely(&FromNode::Exited { code: code_of(status) }).await;
     }
 
@@ -106,11 +108,13 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     // store folder therefore waits for the end of the run before it removes the folder. Later agents leave the
     // folder in place.
     let mut store = supervisor.store.take();
-    let is_killed = supervisor.killed.is_some();
     if let Some(store) = store.take_if(|store| is_killed && !store.made_here) {
         store.leave();
     }
-    if is_killed && store.is_some() || !models.is_empty() && supervisor.orders.is_some() {
+    let keeps_store = is_killed && store.is_some();
+    // The models wait for the end of the run too, so that they do not compete with the job for the link.
+    let keeps_models = has_models && supervisor.orders.is_some();
+    if keeps_store || keeps_models {
         while supervisor.order(&mut reader).await.is_some() {}
     }
     if let Some(folder) = spool {
@@ -120,7 +124,7 @@ async fn supervise(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     let Supervisor { lines, .. } = supervisor;
     drop(lines);
     // Each write has a timeout of its own.
-    let flush_timeout = if models.is_empty() { FLUSH_TIMEOUT } else { Duration::MAX };
+    let flush_timeout = if has_models { Duration::MAX } else { FLUSH_TIMEOUT };
     let _ = tokio::time::timeout(flush_timeout, all_written).await;
     writer.abort();
     drop(store);

@@ -444,7 +444,8 @@ mod tests {
         let ((mut from, mut to), task) = node(echo);
         from.next::<FromNode>().await.unwrap();
         to.send(&start_order(VERSION + 1)).await.unwrap();
-        assert!(task.await.unwrap().unwrap_err().to_string().contains("speaks version 4"));
+        let refusal = task.await.unwrap().unwrap_err().to_string();
+        assert!(refusal.contains(&format!("speaks version {}", VERSION + 1)), "{refusal}");
 
         let ((mut from, mut to), task) = node(|_, _, _| async { bail!("no disk") });
         from.next::<FromNode>().await.unwrap();
