@@ -185,9 +185,15 @@ impl Client {
         self.retrying(RETRY_TIMEOUT).get("/v1/status/jobs").await
     }
 
-    /// Returns the status of `job`, or [`BadInput`] if there is no such job.
+    /// Returns the status of `job`, if there is such a job.
+    pub(crate) async fn find_job(&self, job: &JobName) -> anyhow::Result<Option<JobStatus>> {
+        let listed: Vec<JobStatus> = self.get(&format!("/v1/status/jobs?job={job}")).await?;
+        Ok(listed.into_iter().find(|status| status.job == *job))
+    }
+
+    /// Like [`jobs`](Self::jobs), for one `job`. Fails with [`BadInput`] if there is no such job.
     pub(crate) async fn job(&self, job: &JobName) -> anyhow::Result<JobStatus> {
-        let found = self.jobs().await?.into_iter().find(|status| status.job == *job);
+        let found = self.retrying(RETRY_TIMEOUT).find_job(job).await?;
         Ok(found
             .ok_or_else(|| BadInput(format!("there is no job {job}; `checkpoint-store jobs` lists them")))?)
     }

@@ -4,11 +4,19 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, RenameFlags, fstatfs, renameat_with, syncfs};
 use support::private;
 
 /// Prefix of the temporary file that a crash may leave next to the file that was being written.
 pub(crate) const TEMPORARY_PREFIX: &str = ".checkpoint-write";
+
+/// For more files than this, one sync of the whole file system is faster, although it also writes other programs' data.
+const MAX_SYNCS: usize = 32;
+
+/// The types of ext4, XFS, Btrfs, F2FS, ZFS, overlayfs and tmpfs. With FUSE or a network file system, `syncfs` may
+/// return before the data is on a disk.
+const LOCAL_FILE_SYSTEMS: [u32; 7] =
+    [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];
 
 /// What [`write()`] does if the path exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +65,59 @@ pub(crate) fn sync(path: &Path) -> io::Result<()> {
 /// Syncs the names in `folder`, but not the content of its files.
 pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
     ignore_unsupported(File::open(folder).and_then(|folder| folder.sync_all()))
+}
+
+/// Changed files and folders of one file system, which are synced together. That is faster than one after the other.
+pub(crate) struct Batch {
+    /// `syncfs` reports the write errors that occur after this was opened.
+    file_system: File,
+    /// Whether `syncfs` is as good as a sync of each file.
+    is_local: bool,
+    unsynced: Vec<File>,
+    needs_syncfs: bool,
+    /// Why earlier files could not be synced. That fails the whole batch.
+    failure: Option<io::Error>,
+}
+
+impl Batch {
+    /// Begins a batch for the file system of `folder`. Call this before the first write.
+    pub(crate) fn new(folder: &Path) -> io::Result<Self> {
+        let file_system = File::open(folder)?;
+        let is_local =
+            fstatfs(&file_system).is_ok_and(|found| LOCAL_FILE_SYSTEMS.contains(&(found.f_type as u32)));
+        Ok(Self { file_system, is_local, unsynced: Vec::new(), needs_syncfs: false, failure: None })
+    }
+
+    /// Adds a file that is completely written, or a folder that has all its entries.
+    pub(crate) fn add(&mut self, changed: File) {
+        self.unsynced.push(changed);
+        if self.unsynced.len() <= MAX_SYNCS {
+            return;
+        }
+
+        if self.is_local {
+            self.needs_syncfs = true;
+            self.unsynced.clear();
+        } else {
+            self.failure = self.sync().err();
+        }
+    }
+
+    /// Syncs all that was added.
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        let unsynced = std::mem::take(&mut self.unsynced);
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
+        } else if std::mem::take(&mut self.needs_syncfs) {
+            return Ok(syncfs(&self.file_system)?);
+        }
+
+        let sync = |file: &File| match file.sync_all() {
+            failed @ Err(_) if file.metadata()?.is_dir() => ignore_unsupported(failed),
+            synced => synced,
+        };
+        unsynced.iter().try_for_each(sync)
+    }
 }
 
 /// Read-only and some network file systems refuse to sync, and a folder that cannot be listed cannot be opened.

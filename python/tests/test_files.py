@@ -201,6 +201,37 @@ class FilesTest(DaemonTest):
                 files.write(self.out / "folder", [archive_of(name, kind)], folder=True)
             self.assertEqual(os.listdir(self.out), [])
 
+    def test_long_names_and_links_survive_and_a_damaged_archive_is_refused(self) -> None:
+        long_name = next(name for name in TREE if len(name) > 100)
+        (self.source / "link").symlink_to(long_name)
+        for format in (tarfile.GNU_FORMAT, tarfile.PAX_FORMAT):
+            os.link(self.source / long_name, self.source / f"same-{format}")
+            buffer = io.BytesIO()
+            with tarfile.open(fileobj=buffer, mode="w", format=format) as archive:
+                archive.add(self.source, ".")
+            data = buffer.getvalue()
+            pieces = [data[start : start + 700] for start in range(0, len(data), 700)]
+            files.write(self.out / str(format), pieces, folder=True)
+            self.assertEqual(read_tree(self.out / str(format)), read_tree(self.source))
+
+            for damaged in (data[:512], data[: len(DATA)], b"x" + data[1:]):
+                with self.assertRaises(tarfile.ReadError):
+                    files.write(self.out / "damaged", [damaged], folder=True)
+
+    def test_many_files_share_one_sync_unless_the_file_system_may_ignore_that(self) -> None:
+        tree = {f"part-{number}": bytes(number) for number in range(2 * files.MAX_SYNCS)}
+        self.store.put(1, write_tree(self.folder / "many", tree))
+        for kind, syncs in [("ext4", (files.MAX_SYNCS, 1)), ("fuse", (len(tree), 0))]:
+            with (
+                patch.object(files, "_file_system_type", return_value=kind.encode()),
+                patch("os.fsync") as fsync,
+                patch("ctypes.CDLL") as libc,
+            ):
+                libc().syncfs.return_value = 0
+                self.store.download(self.out / kind)
+            self.assertEqual((fsync.call_count, libc().syncfs.call_count), syncs)
+            self.assertEqual(read_tree(self.out / kind), tree)
+
     def test_a_stream_that_stalls_outlasts_the_timeout_while_the_daemon_makes_progress(self) -> None:
         self.store.timeout_s = 1
         self.enterContext(self.cluster.busy())

@@ -42,6 +42,13 @@ struct Intercepted {
     daemon: std::path::PathBuf,
 }
 
+/// Copies the rest of a request in the background.
+fn pass_on(client: &UnixStream, daemon: &UnixStream) {
+    let mut from = client.try_clone().unwrap();
+    let mut to = daemon.try_clone().unwrap();
+    std::thread::spawn(move || (std::io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+}
+
 impl Intercepted {
     fn start(hosts: &Hosts, host: u8, command: &str) -> Self {
         hosts.ok(host, "rm -f proxy.sock intercepted.log");
@@ -49,6 +56,22 @@ impl Intercepted {
         listener.set_nonblocking(true).unwrap();
         let process = hosts.spawn(host, &format!("{command} --url unix:$PWD/proxy.sock"), "intercepted.log");
         Self { process, listener, daemon: hosts.dir(host).join("api.sock") }
+    }
+
+    /// Forwards requests until the command exits. Returns the bytes of each response.
+    fn serve_all(&mut self) -> Vec<u64> {
+        let mut responses = Vec::new();
+        loop {
+            let next = wait_for("a request, or the end", || match self.listener.accept() {
+                Ok((client, _)) => Some(Some(client)),
+                Err(_) => self.process.has_exited().then_some(None),
+            });
+            let Some(mut client) = next else { return responses };
+
+            let mut daemon = UnixStream::connect(&self.daemon).unwrap();
+            pass_on(&client, &daemon);
+            responses.push(std::io::copy(&mut daemon, &mut client).unwrap_or(0));
+        }
     }
 
     /// Forwards requests until one has `text` in its first line. Returns a function that forwards that request,
@@ -63,9 +86,7 @@ impl Intercepted {
             let mut daemon = UnixStream::connect(&self.daemon).unwrap();
             let forward = move |limit| {
                 daemon.write_all(&start).unwrap();
-                let mut from = client.try_clone().unwrap();
-                let mut to = daemon.try_clone().unwrap();
-                std::thread::spawn(move || (std::io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+                pass_on(&client, &daemon);
                 let _ = std::io::copy(&mut daemon.take(limit), &mut client);
                 client
             };
@@ -270,7 +291,9 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     hosts.start_alone(2);
     put(&hosts, 1, "1 2");
     hosts.ok(1, BACKUP);
-    put(&hosts, 1, "3 4");
+    put(&hosts, 1, "3");
+    // Only a large round is kept by a backup that is killed before its job is complete.
+    hosts.ok(1, "head -c 16000000 /dev/zero > large && checkpoint-store put --job a large");
     let mut backup = Intercepted::start(&hosts, 1, BACKUP);
     let _half_sent = backup.until("/checkpoints/3?")(100_000);
     wait_for("the download", || hosts.succeeds(1, "ls ../backup/.checkpoint-*/checkpoint").then_some(()));
@@ -400,9 +423,7 @@ fn a_backup_names_the_saves_that_are_not_replicated_yet() {
         let mut backup = Intercepted::start(&hosts, 1, BACKUP);
         let mut client = backup.until("/v1/status/jobs")(0);
         write!(client, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
-        for _ in jobs.iter().filter(|_| jobs.len() > 1) {
-            backup.until("/identity")(u64::MAX);
-        }
+        backup.serve_all();
 
         let code = backup.process.wait().code();
         let output = hosts.read(1, "intercepted.log");
@@ -416,6 +437,47 @@ fn a_backup_names_the_saves_that_are_not_replicated_yet() {
     put(&hosts, 1, "1");
     hosts.ok(1, BACKUP);
     assert_eq!([back_up_while_lagging("a"), back_up_while_lagging("new")], [Some(0), Some(1)]);
+}
+
+/// Stores a small checkpoint for each of the jobs `j1` to `jN`.
+pub(crate) fn put_jobs(hosts: &Hosts, count: usize) {
+    let put = "echo $n > small; checkpoint-store put --job j$n --round 1 small";
+    hosts.ok(1, &format!("set -e; for n in $(seq {count}); do {put}; done"));
+}
+
+#[test]
+fn the_answers_to_a_backup_grow_linearly_with_the_number_of_jobs() {
+    let hosts = Hosts::single();
+    let responses = |command: &str| {
+        let mut command = Intercepted::start(&hosts, 1, command);
+        let responses = command.serve_all();
+        assert!(command.process.wait().success());
+        responses
+    };
+
+    let [few_bytes, many_bytes] = [3, 12].map(|jobs| {
+        put_jobs(&hosts, jobs);
+        let backup = format!("checkpoint-store backup backup-{jobs}");
+        assert_eq!(responses(&backup).len(), 2 + jobs, "two lists, and one download for each job");
+        let unchanged = responses(&backup);
+        assert_eq!(unchanged.len(), 2);
+        unchanged.iter().sum::<u64>()
+    });
+    assert!(many_bytes <= 4 * few_bytes, "{few_bytes} and {many_bytes} bytes");
+}
+
+#[test]
+fn a_job_behind_a_large_one_is_listed_again_when_it_is_its_turn() {
+    let hosts = Hosts::single();
+    hosts.ok(1, "head -c 16000000 /dev/zero > large && checkpoint-store put --job 0 large");
+    put(&hosts, 1, "1");
+
+    let mut backup = Intercepted::start(&hosts, 1, BACKUP);
+    let request = backup.until("/jobs/0/checkpoints/1?");
+    put(&hosts, 1, "2");
+    request(u64::MAX);
+    backup.serve_all();
+    assert!(hosts.read(1, "intercepted.log").contains("job a: rounds 2, 1;"));
 }
 
 #[test]

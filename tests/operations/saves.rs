@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::hosts::Hosts;
+use crate::hosts::{Hosts, wait_for};
 use crate::supervisor::{logs, start};
 
 const UNTIL_GO: &str = "until [ -e go ]; do sleep 0.05; done";
@@ -27,6 +27,31 @@ fn without_a_quorum_a_put_is_only_saved_and_one_that_waits_fails() {
     hosts.start(2, "--node 2");
     assert!(run.wait().success());
     logs(&hosts, 1, "stored round 2");
+}
+
+#[test]
+fn a_save_that_makes_no_progress_is_in_the_log_and_in_jobs() {
+    // Two hosts have a leader, but cannot make three copies.
+    let mut hosts = Hosts::three("");
+    for host in 1..=3 {
+        hosts.ok(host, "sed -i '/^\\[store]/a replicas = 3' cluster.toml");
+        hosts.start(host, &format!("--node {host}"));
+    }
+    hosts.logs(1, "healthy");
+    hosts.lead(1);
+    let script = format!("{UNTIL_GO}; seq 10000 > ckpt/step; checkpoint-store put ckpt");
+    let mut run = start(&hosts, 1, "", &script);
+    logs(&hosts, 1, "starting");
+    hosts.daemons.remove(&3);
+    hosts.ok(1, "touch go");
+
+    hosts.logs(1, "its replication has made no progress for 1");
+    let note = "round 1 is only on node 1, and the replicas have none; no progress for ";
+    wait_for("the note", || hosts.output(2, "checkpoint-store jobs").contains(note).then_some(()));
+
+    hosts.start(3, "--node 3");
+    assert!(run.wait().success());
+    logs(&hosts, 1, "stored round 1");
 }
 
 #[test]

@@ -5,10 +5,24 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::backup::put_jobs;
 use crate::hosts::{Hosts, wait_for};
 
 fn page_with(hosts: &Hosts, host: u8, text: &str) -> String {
     wait_for(text, || Some(hosts.http(host, "GET", "/")).filter(|page| page.contains(text)))
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn run_asks_only_for_the_state_of_its_own_job() {
+    let hosts = Hosts::single();
+    put_jobs(&hosts, 2);
+    let strace = "strace --follow-forks --string-limit=60 --output=trace --trace=writev";
+    hosts.ok(1, &format!("{strace} checkpoint-store run --job own --dir ckpt -- sh -c 'date > ckpt/model'"));
+
+    let path = "/v1/status/jobs?job=own";
+    assert_eq!(hosts.ok(1, "grep -o '/v1/status/jobs[^ ]*' trace | sort -u").trim(), path);
+    assert_eq!(hosts.http(1, "GET", path).matches(r#""job":"#).count(), 1);
 }
 
 /// Returns the document at `url` in a browser with `options`.

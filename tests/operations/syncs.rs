@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 
+use crate::backup::put_jobs;
 use crate::hosts::Hosts;
 
 const STRACE: &str = "strace --follow-forks --successful-only --decode-fds=path --string-limit=0 --output=trace \
@@ -64,6 +65,23 @@ fn a_command_syncs_every_file_and_folder_that_it_changes() {
         hosts.ok(1, &format!("OUT=$(realpath out); {STRACE} checkpoint-store {command}"));
         assert_eq!(unsynced(&hosts.read(1, "trace"), &root), BTreeSet::new(), "{command}");
     }
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn the_syncs_of_a_backup_do_not_grow_with_the_number_of_small_jobs() {
+    let hosts = Hosts::single();
+    let root = hosts.dir(1).canonicalize().unwrap();
+    let [some, more] = [35, 50].map(|jobs| {
+        put_jobs(&hosts, jobs);
+        let backup = root.join(format!("backup-{jobs}"));
+        hosts.ok(1, &format!("{STRACE} checkpoint-store backup {}", backup.display()));
+
+        let trace = hosts.read(1, "trace");
+        assert_eq!(unsynced(&trace, &backup), BTreeSet::new());
+        trace.lines().filter(|line| line.contains("sync(") || line.contains("syncfs(")).count()
+    });
+    assert_eq!(some, more);
 }
 
 #[test]

@@ -115,7 +115,7 @@ impl SubmitArgs {
         };
 
         if let Some(job) = &self.job {
-            let existing = client.jobs().await?.into_iter().find(|status| status.job == *job);
+            let existing = client.retrying(RETRY_TIMEOUT).find_job(job).await?;
             if let Some(status) = &existing {
                 self.check_changes(client, status, package).await?;
             }

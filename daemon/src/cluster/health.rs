@@ -397,7 +397,7 @@ mod tests {
         let verdict = |bytes, age_s| {
             let hosts = status(None, "LFF", &[], &[]).hosts;
             let voters = hosts.iter().map(|host| host.node).collect();
-            let lag = Lag { saved_round: 8, age_s, bytes, saves: 8, work_s: 8 };
+            let lag = Lag { saved_round: 8, age_s, bytes, saves: 8, work_s: 8, stalled_s: None };
             let saves =
                 Unreplicated { job: "plates".parse().unwrap(), node: NodeId(2), stored_round: None, lag };
             Status::new(NodeId(1), hosts, &[voters], None, Some(&[]), vec![saves]).verdict

@@ -173,7 +173,7 @@ impl Server {
         let host = &self.host;
         let job = self.host.app.job();
         let dismiss = async {
-            let status = host.jobs.statuses().await.ok()?.into_iter().find(|status| status.job == *job);
+            let status = host.jobs.status(job).await.ok()?;
             if status.is_none_or(|status| status.lasting_state() != JobState::Waiting) {
                 let nodes = host.participants.borrow().nodes.clone();
                 join_all(

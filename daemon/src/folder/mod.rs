@@ -36,6 +36,12 @@ pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
+/// Returns the size of the buffer for a file of `bytes`. A larger one would cost more to clear than the file to copy.
+fn buffer_bytes(bytes: u64) -> usize {
+    // `io::copy` uses no smaller buffer.
+    bytes.clamp(8 * 1024, PIECE_BYTES as u64) as usize
+}
+
 /// Creates a private temporary folder in `parent`, which no checkpoint includes.
 pub(crate) fn staging_in(parent: &Path) -> io::Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix(OWN_FILES).permissions(private::owner_only()).tempdir_in(parent)

@@ -13,7 +13,7 @@ use replication::checkpoint::{FileEntry, FileKind, Paths};
 
 use super::capture::{Captured, capture};
 use super::listing::{Listing, is_log};
-use super::{Exclude, Hashing, NANOS_PER_SECOND, PIECE_BYTES, Part, part_path, tar};
+use super::{Exclude, Hashing, NANOS_PER_SECOND, Part, buffer_bytes, part_path, tar};
 use crate::BadInput;
 
 const EXCLUDE_IT: &str = "leave it out with --exclude";
@@ -355,11 +355,12 @@ impl Item {
             let _ = file.sync_data();
         }
         let content = bar.wrap_read((&file).take(self.entry.bytes));
+        let capacity = buffer_bytes(self.entry.bytes);
         let length = match self.check {
             Check::Unchanged(_) if !is_live => {
-                io::copy(&mut BufReader::with_capacity(PIECE_BYTES, content), to)?
+                io::copy(&mut BufReader::with_capacity(capacity, content), to)?
             }
-            _ => io::copy(&mut BufReader::with_capacity(PIECE_BYTES, Hashing(content, sent)), to)?,
+            _ => io::copy(&mut BufReader::with_capacity(capacity, Hashing(content, sent)), to)?,
         };
         Ok(match &self.check {
             _ if length < self.entry.bytes => false,
@@ -419,7 +420,8 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let first = folder.path().join("round.tar");
             let content: Vec<u8> = (0..bytes).collect();
-            let parts = write_parts(&first, &content[..], bytes.into(), 4).unwrap();
+            let written = write_parts(|number| part_path(&first, number), &content[..], bytes.into(), 4);
+            let parts = written.unwrap().into_iter().map(|(part, _)| part).collect();
             assert_eq!(folder.path().read_dir().unwrap().count(), count);
 
             let source = Source::of_parts(&first, true, parts);

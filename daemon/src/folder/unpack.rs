@@ -7,13 +7,11 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use replication::checkpoint::{FileEntry, FileKind, Paths};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, futimens, utimensat};
 use support::private;
 
-use super::{NANOS_PER_SECOND, PIECE_BYTES, tar};
-
-/// With more entries than this, syncing the whole file system once is faster than syncing each.
-const MAX_SYNCS: usize = 100;
+use super::{NANOS_PER_SECOND, buffer_bytes, tar};
+use crate::durable::Batch;
 
 /// Writes `content` to the new file `path` and syncs it. Fails unless the content has `entry.bytes` bytes.
 pub(crate) fn write_file(path: &Path, entry: &FileEntry, content: impl Read) -> io::Result<()> {
@@ -27,12 +25,14 @@ fn write_unsynced(path: &Path, entry: &FileEntry, mut content: impl Read) -> io:
         let _ = file.set_permissions(private::owner_only());
     }
 
-    let mut file = BufWriter::with_capacity(PIECE_BYTES, file);
+    let mut file = BufWriter::with_capacity(buffer_bytes(entry.bytes), file);
     if io::copy(&mut content, &mut file)? != entry.bytes {
         return Err(incomplete());
     }
     let file = file.into_inner()?;
-    set_time(path, entry)?;
+    if let Some(times) = times_of(entry) {
+        futimens(&file, &times)?;
+    }
     Ok(file)
 }
 
@@ -40,11 +40,10 @@ fn write_unsynced(path: &Path, entry: &FileEntry, mut content: impl Read) -> io:
 /// incomplete, or if a path or a link leaves the folder.
 pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
     private::ensure_dir(root)?;
-    // `syncfs` reports the write errors that occur after the file was opened.
-    let file_system = File::open(root)?;
+    let mut batch = Batch::new(root)?;
 
     let mut paths = Paths::default();
-    let mut entries = Vec::new();
+    let mut without_content = Vec::new();
     let mut folders = BTreeSet::new();
     for content in ::tar::Archive::new(Unending(archive)).entries()? {
         let mut content = content?;
@@ -52,23 +51,22 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
         paths.insert(&entry).map_err(io::Error::other)?;
 
         let parents = Path::new(&entry.path).ancestors().skip(usize::from(entry.kind != FileKind::Folder));
-        for folder in parents.map(|folder| root.join(folder)) {
-            if folders.insert(folder.clone()) {
-                private::create_dir_all(&folder)?;
+        for folder in parents {
+            if !folders.contains(folder) {
+                private::create_dir_all(&root.join(folder))?;
+                folders.insert(folder.to_owned());
             }
         }
 
         if entry.kind.has_content() {
-            let file = write_unsynced(&root.join(&entry.path), &entry, content)?;
-            if entries.len() < MAX_SYNCS {
-                file.sync_all()?;
-            }
+            batch.add(write_unsynced(&root.join(&entry.path), &entry, content)?);
+        } else {
+            without_content.push(entry);
         }
-        entries.push(entry);
     }
 
     // Links come last, so that nothing is written through one even where the file system ignores case.
-    for entry in &entries {
+    for entry in &without_content {
         match &entry.kind {
             FileKind::Symlink(target) => symlink(target, root.join(&entry.path))?,
             FileKind::HardLink(target) => fs::hard_link(root.join(target), root.join(&entry.path))?,
@@ -77,29 +75,24 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
     }
 
     // Creating an entry changes the time of its folder, so these times are set at the end.
-    for entry in &entries {
-        if matches!(entry.kind, FileKind::Folder | FileKind::Symlink(_)) {
-            set_time(&root.join(&entry.path), entry)?;
+    for entry in &without_content {
+        if let (FileKind::Folder | FileKind::Symlink(_), Some(times)) = (&entry.kind, times_of(entry)) {
+            utimensat(CWD, root.join(&entry.path), &times, AtFlags::SYMLINK_NOFOLLOW)?;
         }
     }
 
-    if entries.len() > MAX_SYNCS {
-        rustix::fs::syncfs(file_system)?;
-    } else {
-        folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())?;
+    for folder in folders {
+        batch.add(File::open(root.join(folder))?);
     }
-    Ok(())
+    batch.sync()
 }
 
-fn set_time(path: &Path, entry: &FileEntry) -> io::Result<()> {
-    if entry.modified_ns == 0 {
-        return Ok(());
-    }
+/// Returns the times to give to `entry`, unless they are unknown.
+fn times_of(entry: &FileEntry) -> Option<Timestamps> {
     let seconds = entry.modified_ns / NANOS_PER_SECOND;
     let nanos = entry.modified_ns % NANOS_PER_SECOND;
     let time = Timespec { tv_sec: seconds as _, tv_nsec: nanos as _ };
-    let times = Timestamps { last_access: time, last_modification: time };
-    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+    (entry.modified_ns > 0).then_some(Timestamps { last_access: time, last_modification: time })
 }
 
 pub(super) fn incomplete() -> io::Error {

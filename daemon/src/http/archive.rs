@@ -4,10 +4,12 @@ use std::cell::Cell;
 use std::fmt::Display;
 use std::io::{self, Read};
 
-use bytes::{Buf, Bytes};
-use futures_util::{Stream, StreamExt, stream};
-use replication::StoreError;
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use replication::blobs::{PinnedBlob, Upload};
+use replication::checkpoint::FileEntry;
+use replication::{Digest, StoreError};
 use tar::Archive;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -26,6 +28,9 @@ const MAX_HEADER_BYTES: u64 = 1024 * 1024;
 
 /// Maximum number of buffers from the request body that are queued for the thread that parses the archive.
 const QUEUED_PORTIONS: usize = 4;
+
+/// A larger piece of a file is sent without a copy.
+const MAX_JOINED_BYTES: u64 = 16 * 1024;
 
 fn invalid(reason: impl Display) -> Error {
     Error::Invalid(reason.to_string())
@@ -130,10 +135,71 @@ pub(crate) fn write(
         files.filter(|(file, _)| with_replay || !file.path.starts_with(REPLAY_FOLDER)).collect();
     let length: u64 =
         files.iter().map(|(file, _)| (header(file).len() + padding(file).len()) as u64 + file.bytes).sum();
-    let folder = folder.clone();
-    let once = |bytes: Bytes| stream::iter([Ok(bytes)]);
-    let entries = stream::iter(files).flat_map(move |(file, range)| {
-        once(header(&file).into()).chain(folder.read(range)).chain(once(padding(&file).into()))
+
+    // A read of many small files costs little more than a read of one.
+    let adjacent = files.chunk_by(|(_, first), (_, second)| first.end == second.start);
+    let ranges: Vec<_> = adjacent.map(|run| run[0].1.start..run[run.len() - 1].1.end).collect();
+    let blob = folder.clone();
+    let packer = Packer {
+        digest: folder.digest(),
+        content: stream::iter(ranges).flat_map(move |range| blob.read(range)).boxed(),
+        entries: Vec::from_iter(files.into_iter().map(|(file, _)| file)).into_iter(),
+        unsent: Bytes::new(),
+        left_bytes: 0,
+        padding: &[],
+    };
+    let portions = stream::try_unfold(packer, async |mut packer| {
+        let portion = packer.next_portion().await?;
+        Ok((!portion.is_empty()).then_some((portion, packer)))
     });
-    (length + END.len() as u64, entries.chain(once(END.into())))
+    (length + END.len() as u64, portions.chain(stream::iter([Ok(END.into())])))
+}
+
+/// Puts the headers of a folder's entries between their bytes.
+struct Packer {
+    digest: Digest,
+    /// The bytes of all entries.
+    content: BoxStream<'static, Result<Bytes, StoreError>>,
+    entries: std::vec::IntoIter<FileEntry>,
+    /// The rest of the last piece of `content`.
+    unsent: Bytes,
+    /// How many bytes of the current entry are still to come, and what follows them.
+    left_bytes: u64,
+    padding: &'static [u8],
+}
+
+impl Packer {
+    /// Returns the next bytes of the archive, and none after the last entry. Joins small pieces, because each portion
+    /// costs a system call at both ends.
+    async fn next_portion(&mut self) -> Result<Bytes, StoreError> {
+        let mut joined = BytesMut::new();
+        while joined.len() < PIECE_BYTES {
+            if self.left_bytes == 0 {
+                joined.extend_from_slice(std::mem::take(&mut self.padding));
+                let Some(entry) = self.entries.next() else { break };
+                joined.extend_from_slice(&header(&entry));
+                self.left_bytes = entry.bytes;
+                self.padding = padding(&entry);
+                continue;
+            }
+
+            if self.unsent.is_empty() {
+                self.unsent =
+                    self.content.try_next().await?.ok_or(StoreError::Missing { digest: self.digest })?;
+            }
+            let length = self.left_bytes.min(self.unsent.len() as u64);
+            let is_large = length > MAX_JOINED_BYTES;
+            if is_large && !joined.is_empty() {
+                break;
+            }
+
+            let piece = self.unsent.split_to(length as usize);
+            self.left_bytes -= length;
+            if is_large {
+                return Ok(piece);
+            }
+            joined.extend_from_slice(&piece);
+        }
+        Ok(joined.freeze())
+    }
 }

@@ -45,7 +45,7 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 pub(crate) use self::cluster::{ClusterInfo, NewMember, TrainerKey};
 use self::extract::OwnerOnly;
 pub(crate) use self::extract::{Code, Problem};
-pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
+pub(crate) use self::jobs::{CatalogInfo, CheckpointInfo, FileInfo};
 use crate::cluster::{Cluster, Log};
 use crate::jobs::Readiness;
 

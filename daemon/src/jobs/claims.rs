@@ -105,6 +105,8 @@ struct Entry {
     is_failing: bool,
     /// The rounds that the last two puts have returned.
     put_rounds: [Option<u64>; 2],
+    /// Whether the log says that its saves make no progress.
+    is_stalled: bool,
 }
 
 /// A request of a lease holder.
@@ -138,6 +140,7 @@ impl Entry {
             requests: BTreeMap::new(),
             is_failing: false,
             put_rounds: [None; 2],
+            is_stalled: false,
         }
     }
 
@@ -180,6 +183,25 @@ impl Entry {
             ""
         };
         Some(format!("{NO_PROGRESS} for {limit:?}{cause}"))
+    }
+
+    /// Logs when the replication of the saves stalls, and when it continues.
+    fn watch_saves(&mut self, circumstances: &Circumstances, now: Instant) {
+        let backlog = &mut self.held.backlog;
+        backlog.record_progress(circumstances.has_moved_bytes, now);
+        let stall = backlog.stall(now);
+
+        match (std::mem::replace(&mut self.is_stalled, stall.is_some()), stall) {
+            (false, Some(time)) => tracing::warn!(
+                job = %self.job,
+                round = backlog.saved_round(),
+                "a save is only on this host, and its replication has made no progress for {} s; see \
+                 `checkpoint-store status`",
+                time.as_secs()
+            ),
+            (true, None) => tracing::info!(job = %self.job, "the replication of the saves continues"),
+            _ => {}
+        }
     }
 
     fn expiry(&mut self, circumstances: &Circumstances, now: Instant) -> Option<String> {
@@ -393,6 +415,7 @@ impl LocalClaims {
     pub(super) fn expire(&self, circumstances: &Circumstances, now: Instant) {
         let State { entries, ended, .. } = &mut *self.state.lock();
         for (id, entry) in entries {
+            entry.watch_saves(circumstances, now);
             if let Some(reason) = entry.expiry(circumstances, now) {
                 entry.end(*id, reason, ended);
                 self.changed.notify_one();

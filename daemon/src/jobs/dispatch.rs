@@ -52,7 +52,16 @@ impl Jobs {
                 reply(())
             }
             Request::Control { job, control } => reply(leader()?.control(&job, control).await?),
-            Request::Statuses => reply(self.statuses_as(&*leader()?).await?),
+            Request::Statuses => {
+                let leader = leader()?;
+                reply(self.with_machines(&leader, leader.statuses().await?).await)
+            }
+            Request::Status { job } => {
+                let leader = leader()?;
+                let status = Box::pin(leader.status(&job)).await?;
+                reply(self.with_machines(&leader, Vec::from_iter(status)).await.pop())
+            }
+            Request::Catalogs { only } => reply(Box::pin(leader()?.catalogs(only.as_ref())).await?),
             Request::Append { job, token, batch } => {
                 reply(Box::pin(leader()?.append(from, &job, token, batch)).await?)
             }
@@ -76,14 +85,14 @@ impl Jobs {
         }
     }
 
-    async fn statuses_as(&self, leader: &Leader) -> Result<Vec<JobStatus>, Error> {
+    async fn with_machines(&self, leader: &Leader, statuses: Vec<JobStatus>) -> Vec<JobStatus> {
         let complete = async |mut status: JobStatus| {
             if let Some(host) = status.host.filter(|host| leader.standing_by(&status.job).contains(host)) {
                 status.machines = self.machines(&status.job, host).await.unwrap_or_default();
             }
             status
         };
-        Ok(join_all(leader.statuses().await?.into_iter().map(complete)).await)
+        join_all(statuses.into_iter().map(complete)).await
     }
 
     pub(super) async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {

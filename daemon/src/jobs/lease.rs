@@ -10,6 +10,7 @@
 //!
 //! The same record says how the last lease ended, from which the [`JobState`] follows.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use replication::checkpoint::{EPOCH_BOUND_KEY, RETAIN_KEY};
@@ -85,11 +86,19 @@ impl JobState {
         [Self::Queued, Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
 }
 
-/// Returns the [lasting](JobStatus::lasting_state) state and the latest fencing token of `job`, given the `records`
-/// of a store, oldest first.
-pub(crate) fn recorded_lease(job: &JobName, records: &[&Record]) -> (JobState, u64) {
-    let lease = Lease::recorded(job, records);
-    (lease.describe(job.clone(), false, &[], &[], None).lasting_state(), lease.version())
+/// Returns the [lasting](JobStatus::lasting_state) state and the latest fencing token of each of `jobs`, given the
+/// `records` of a store, oldest first.
+pub(crate) fn recorded_leases<'a>(
+    jobs: impl Iterator<Item = &'a JobName>,
+    records: &[&Record],
+) -> BTreeMap<JobName, (JobState, u64)> {
+    let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, *record)).collect();
+    let of_job = |job: &JobName| {
+        let lease = newest.get(&job.lease_slot()).copied().and_then(Lease::of).unwrap_or_default();
+        let state = lease.describe(job.clone(), false, &[], &[], None).lasting_state();
+        (job.clone(), (state, lease.version()))
+    };
+    jobs.map(of_job).collect()
 }
 
 impl fmt::Display for JobState {
@@ -292,7 +301,8 @@ impl Versioned for Lease {
 impl Lease {
     /// Returns the newest lease of `job` in `records`, which are ordered oldest first.
     pub(super) fn recorded(job: &JobName, records: &[&Record]) -> Self {
-        let record = records.iter().rfind(|record| record.id.slot == job.lease_slot());
+        let slot = job.lease_slot();
+        let record = records.iter().rfind(|record| record.id.slot == slot);
         record.and_then(|record| Self::of(record)).unwrap_or_default()
     }
 

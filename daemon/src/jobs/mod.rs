@@ -73,6 +73,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use replication::net::Timers;
 use replication::{AnyStore, CheckpointId, Digest, Epoch, Node, NodeId, Receipt};
+use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
 
 pub use self::backlog::{Lag, Saved};
@@ -97,7 +98,7 @@ pub use self::identity::{Identity, Lineage};
 use self::leader::Leader;
 pub use self::leadership::LEAD_TIMEOUT;
 pub use self::lease::{Control, JobState, JobStatus, LeaseState, Release};
-pub(crate) use self::lease::{RELEASED, recorded_lease};
+pub(crate) use self::lease::{RELEASED, recorded_leases};
 pub use self::machines::{Machine, MachineState};
 pub use self::name::{JobName, MAX_NAME_BYTES};
 use self::outage::Outage;
@@ -264,8 +265,20 @@ impl Jobs {
     /// [`Error::Unavailable`] if no leader answers within a few seconds, because only the leader knows which
     /// trainers are alive.
     pub async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
+        self.ask_for_state(Request::Statuses).await
+    }
+
+    /// Returns the status of `job`, if it has a checkpoint or has had a trainer.
+    ///
+    /// # Errors
+    /// As [`statuses`](Self::statuses).
+    pub async fn status(&self, job: &JobName) -> Result<Option<JobStatus>, Error> {
+        self.ask_for_state(Request::Status { job: job.clone() }).await
+    }
+
+    async fn ask_for_state<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
         let timers = Timers::new(self.node.planes.learning.clone());
-        let answer = timers.reply(rpc::REPLY_TIMEOUT, self.try_call(Request::Statuses)).await.ok().flatten();
+        let answer = timers.reply(rpc::REPLY_TIMEOUT, self.try_call(request)).await.ok().flatten();
         answer.unwrap_or_else(|| {
             Err(Error::Unavailable(
                 "the state of the jobs is unknown, because no leader answers; see `checkpoint-store status`"

@@ -3,7 +3,7 @@
 use replication::blobs::PinnedBlob;
 
 use super::copies::Census;
-use super::{Catalog, Change, JobName, Jobs, Request, Stored, Use, read};
+use super::{Catalog, Change, Identity, JobName, Jobs, Request, Stored, Use, read};
 use crate::Error;
 
 impl Jobs {
@@ -24,7 +24,8 @@ impl Jobs {
     /// Returns the retained checkpoints of `job` in this host's replica, which may be behind.
     #[must_use]
     pub fn local_catalog(&self, job: &JobName) -> Option<Catalog> {
-        Catalog::all(self.store().known().iter().filter(|record| record.id.slot == job.slot())).pop()
+        let slot = job.slot();
+        Catalog::all(self.store().known().iter().filter(|record| record.id.slot == slot)).pop()
     }
 
     /// Adds to the `error` of a read what can still be read on this host.
@@ -47,10 +48,13 @@ impl Jobs {
         token: Option<u64>,
     ) -> Result<Catalog, Error> {
         if token.is_none() {
-            let has_round = |own: &Catalog| round.is_some() && own.find(round).is_some();
-            if let Some(own) = self.local_catalog(job).filter(has_round) {
-                let current = self.try_call(Request::Catalog { job: job.clone(), token }).await;
-                return Ok(current.and_then(Result::ok).unwrap_or(own));
+            if round.is_some() {
+                if let Some(Ok(current)) = self.try_call(Request::Catalog { job: job.clone(), token }).await {
+                    return Ok(current);
+                }
+                if let Some(own) = self.local_catalog(job).filter(|own| own.find(round).is_some()) {
+                    return Ok(own);
+                }
             }
             if round.is_none()
                 && self.store().guarantees().may_diverge()
@@ -127,6 +131,11 @@ impl Jobs {
     /// [`Error::Unavailable`].
     pub async fn list(&self) -> Result<Vec<Catalog>, Error> {
         self.call(Request::List).await
+    }
+
+    /// Like [`list`](Self::list), with the identity of each job, and for `only` one job if that is given.
+    pub(crate) async fn catalogs(&self, only: Option<JobName>) -> Result<Vec<(Catalog, Identity)>, Error> {
+        self.call(Request::Catalogs { only }).await
     }
 
     /// Like [`list`](Self::list), but for displays that must not wait. If no leader answers, the result comes from this

@@ -75,6 +75,14 @@ impl<V: Versioned> Register<V> {
         }
     }
 
+    /// Returns the last value that is known to be stored. Unlike [`read`](Self::read), it never retries a write.
+    pub(super) async fn peek(&self) -> Result<V, StoreError> {
+        match self.known() {
+            Some(known) => Ok(known),
+            None => self.read().await,
+        }
+    }
+
     /// Returns true if no write is running and the outcome of the last write is known.
     pub(super) fn is_settled(&self) -> bool {
         self.try_writer().is_some_and(|writer| writer.writes.unsettled.is_none())

@@ -58,6 +58,12 @@ pub(super) enum Request {
         control: Control,
     },
     Statuses,
+    Status {
+        job: JobName,
+    },
+    Catalogs {
+        only: Option<JobName>,
+    },
     Submit {
         job: JobName,
         id: u64,

@@ -69,6 +69,22 @@ fn the_lag_is_shown_and_finishing_waits_for_the_last_the_best_and_the_pinned_sav
 }
 
 #[test]
+fn a_slow_save_is_not_stalled_and_the_status_of_one_job_is_that_in_the_list() {
+    on_slow_links(Retention::default(), async |_, _, trainer, token| {
+        let large = parameters(2, 20 * BYTES_PER_S as usize);
+        save(&trainer.jobs, &job(), token, &large, PutOptions::default()).await.unwrap();
+        sleep(Duration::from_millis(15_500)).await;
+
+        let name = job();
+        let (one, all) = tokio::join!(trainer.jobs.status(&name), trainer.jobs.statuses());
+        let status = one.unwrap().unwrap();
+        assert!(matches!(status.lag, Some(Lag { age_s: 14.., stalled_s: None, .. })), "{status:?}");
+        assert_eq!(all.unwrap(), [status]);
+        assert_eq!(trainer.jobs.status(&"other".parse().unwrap()).await, Ok(None));
+    });
+}
+
+#[test]
 fn a_standby_gets_the_last_save_of_a_trainer_that_has_died() {
     on_slow_links(Retention::default(), async |cluster, host, trainer, token| {
         let standby = Trainer::on(cluster, cluster.others(host)[0]).await;

@@ -5,10 +5,11 @@ A folder is streamed as a tar archive.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import hashlib
-import io
 import logging
+import math
 import os
 import shutil
 import stat
@@ -16,13 +17,13 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from decimal import Decimal
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from pathlib import Path, PurePosixPath
-from typing import Any
 
+from . import archive
 from .errors import Refused
 
 FILE_TYPE = "application/octet-stream"
@@ -32,6 +33,10 @@ END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 EXCLUDE_VARIABLE = "CHECKPOINT_STORE_EXCLUDE"
 ALWAYS_EXCLUDED = ("/lost+found", "/.checkpoint-*")
 TEMPORARY_ON_DISK = Path("/var/tmp")
+# For more files than this, one sync of the whole file system is faster. With FUSE or a network file system, that may
+# return before the data is on a disk.
+MAX_SYNCS = 32
+LOCAL_FILE_SYSTEMS = (b"ext4", b"xfs", b"btrfs", b"f2fs", b"zfs", b"overlay", b"tmpfs")
 # The files that may grow while they are stored. They are recognised by name, because a half-written checkpoint also
 # only grows.
 LOGS = [
@@ -306,81 +311,106 @@ def _require_replaceable(path: Path, folder: bool) -> None:
         )
 
 
-def _write_file(path: Path, pieces: Iterable[bytes], mode: int = 0o600) -> int:
-    with open(path, "xb", opener=partial(os.open, mode=mode)) as file:
-        file.writelines(pieces)
-        file.flush()
-        os.fsync(file.fileno())
-        return file.tell()
+def _write_file(
+    path: str | Path, pieces: Iterable[bytes | memoryview], mode: int = 0o600, modified_ns: int = 0, sync: bool = True
+) -> int:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    try:
+        size = 0
+        for piece in pieces:
+            size += len(piece)
+            while piece:
+                piece = piece[os.write(descriptor, piece) :]
+
+        if modified_ns:
+            os.utime(descriptor, ns=(modified_ns, modified_ns))
+        if sync:
+            os.fsync(descriptor)
+        return size
+    finally:
+        os.close(descriptor)
 
 
 def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
-    """Unpack the tar stream `pieces` into the new `folder`, and return the total size of the files.
-
-    Does not use `extractall`, which cannot reject unsafe paths before Python 3.11.4.
-    """
+    """Unpack the tar stream `pieces` into the new `folder`, sync its files, and return their total size."""
     folder.mkdir(mode=0o700)
-    size = 0
-    stream = _Reader(pieces)
-    entries: dict[PurePosixPath, tarfile.TarInfo] = {}
-    with tarfile.open(fileobj=stream, mode="r|", bufsize=PIECE_BYTES, encoding="utf-8") as archive:
-        for entry in archive:
-            name = PurePosixPath(entry.name)
-            if entry.isdir() and not name.parts:
-                continue
-            linked = entries.get(PurePosixPath(entry.linkname))
-            is_safe_link = (
-                _stays_inside(name, entry.linkname) if entry.issym() else entry.islnk() and linked and linked.isreg()
-            )
-            if (
-                name.is_absolute()
-                or not name.parts
-                or ".." in name.parts
-                or not (entry.isreg() or entry.isdir() or is_safe_link)
-            ):
-                raise tarfile.TarError(f"{entry.name!r} is not a file, folder or link inside the folder")
-            (folder / (name if entry.isdir() else name.parent)).mkdir(0o700, parents=True, exist_ok=True)
-            if entry.isreg() and (content := archive.extractfile(entry)):
+    max_syncs = MAX_SYNCS if _file_system_type(folder) in LOCAL_FILE_SYSTEMS else math.inf
+    # `syncfs` reports the write errors that occur after this was opened.
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        size = 0
+        files: set[str] = set()
+        folders = {""}
+        others: dict[str, archive.Member] = {}
+        for entry in archive.members(pieces):
+            name = _checked_name(entry, files)
+            if (parent := name if entry.kind == tarfile.DIRTYPE else name.rpartition("/")[0]) not in folders:
+                (folder / parent).mkdir(0o700, parents=True, exist_ok=True)
+                folders.add(parent)
+
+            if entry.kind == tarfile.REGTYPE:
+                files.add(name)
                 mode = 0o700 if entry.mode & stat.S_IXUSR else 0o600
-                size += _write_file(folder / name, iter(partial(content.read, PIECE_BYTES), b""), mode)
-            entries[name] = entry
-    # tarfile takes a cut between two entries for the end. Reading on lets the transport notice the cut.
-    stream.readall()
+                size += _write_file(f"{folder}/{name}", entry.content, mode, entry.modified_ns, len(files) <= max_syncs)
+            elif name:
+                others[name] = entry
+        _add_links_and_times(folder, others)
+
+        if len(files) > max_syncs and ctypes.CDLL(None, use_errno=True).syncfs(descriptor) != 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(folder))
+        return size
+    finally:
+        os.close(descriptor)
+
+
+def _normalized(name: str) -> list[str]:
+    return [part for part in name.split("/") if part not in ("", ".")]
+
+
+def _checked_name(entry: archive.Member, files: set[str]) -> str:
+    """Return the path of `entry` from the top of the folder, which has the regular `files` so far."""
+    parts = _normalized(entry.name)
+    if entry.kind == tarfile.SYMTYPE:
+        is_safe = _stays_inside(PurePosixPath(*parts), entry.link_target)
+    elif entry.kind == tarfile.LNKTYPE:
+        is_safe = not entry.link_target.startswith("/") and "/".join(_normalized(entry.link_target)) in files
+    else:
+        is_safe = entry.kind in (tarfile.REGTYPE, tarfile.DIRTYPE)
+
+    is_inside = not entry.name.startswith("/") and ".." not in parts and (parts or entry.kind == tarfile.DIRTYPE)
+    if not is_safe or not is_inside:
+        raise tarfile.TarError(f"{entry.name!r} is not a file, folder or link inside the folder")
+    return "/".join(parts)
+
+
+def _add_links_and_times(folder: Path, entries: dict[str, archive.Member]) -> None:
     # Links come last, when all folders exist, so that nothing can be written through one.
     for name, entry in entries.items():
-        if entry.issym():
-            os.symlink(entry.linkname, folder / name)
-        elif entry.islnk():
-            os.link(folder / entry.linkname, folder / name)
-    # Creating an entry changes the time of its folder, so times are set at the end. 0 means unknown.
+        if entry.kind == tarfile.SYMTYPE:
+            os.symlink(entry.link_target, folder / name)
+        elif entry.kind == tarfile.LNKTYPE:
+            os.link(folder / entry.link_target, folder / name)
+
+    # Creating an entry changes the time of its folder, so these times are set at the end.
     for name, entry in entries.items():
-        if modified_ns := int(Decimal(entry.pax_headers.get("mtime", entry.mtime)) * 10**9):
-            os.utime(folder / name, ns=(modified_ns, modified_ns), follow_symlinks=False)
-    return size
+        if entry.modified_ns:
+            os.utime(folder / name, ns=(entry.modified_ns, entry.modified_ns), follow_symlinks=False)
 
 
-class _Reader(io.RawIOBase):
-    """Exposes an iterable of byte strings as a readable file."""
-
-    def __init__(self, pieces: Iterable[bytes]) -> None:
-        self._pieces = (piece for piece in pieces if piece)
-        self._rest = b""
-
-    def readinto(self, buffer: Any) -> int:
-        piece = self._rest or next(self._pieces, b"")
-        count = min(len(buffer), len(piece))
-        buffer[:count] = piece[:count]
-        self._rest = piece[count:]
-        return count
+def _file_system_type(folder: Path) -> bytes | None:
+    device = folder.stat().st_dev
+    number = b"%d:%d" % (os.major(device), os.minor(device))
+    with suppress(FileNotFoundError):
+        for mount in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines()):
+            if mount[2] == number:
+                return mount[mount.index(b"-") + 1]
+    return None
 
 
 @cache
 def is_in_memory(folder: Path) -> bool:
     """Return whether `folder` is on a file system that keeps its files in RAM."""
-    device = folder.stat().st_dev
-    mounts = (line.split() for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
-    number = b"%d:%d" % (os.major(device), os.minor(device))
-    return any(mount[2] == number and mount[mount.index(b"-") + 1] in (b"tmpfs", b"ramfs") for mount in mounts)
+    return _file_system_type(folder) in (b"tmpfs", b"ramfs")
 
 
 def staging_folder() -> Path:

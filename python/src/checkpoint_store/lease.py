@@ -275,7 +275,7 @@ def _needs_resume(transport: Transport, job: str) -> bool:
     with suppress(StoreError):
         return any(
             status["job"] == job and status["needs_resume"]
-            for status in json.loads(transport.request("GET", "/v1/status/jobs", None, 0.0))
+            for status in json.loads(transport.request("GET", f"/v1/status/jobs?job={job}", None, 0.0))
         )
     return False
 

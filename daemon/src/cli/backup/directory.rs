@@ -11,8 +11,8 @@
 //! The layout needs only what every file system offers: regular files below 2 GiB, with lowercase ASCII names. It
 //! does not rely on links, modes or times. A copy counts only once it has been read back.
 //!
-//! A checkpoint is written before its index, the index before the manifest that names it, and nothing is deleted
-//! before a manifest without it is on disk. A backup that is killed at any point therefore stays usable.
+//! A checkpoint and its index are on disk before the manifest that names them, and nothing is deleted before a manifest
+//! without it is on disk. A backup that is killed at any point therefore stays usable.
 //! A program that uploads the folder keeps no such order, so `backup.json` may arrive long before or after its rounds.
 //! The `.job` files then describe the rounds that are there.
 
@@ -27,11 +27,12 @@ use indicatif::ProgressBar;
 use serde::{Deserialize, Serialize};
 use support::private;
 
+use super::staging::{NOT_KEPT, STAGED, Staging};
 use crate::BadInput;
 use crate::cli::paths::{check_own, create_own_dir};
 use crate::client::Download;
 use crate::durable::{self, IfExists, TEMPORARY_PREFIX};
-use crate::folder::{OWN_FILES, Source, part_path, staging_in, write_parts};
+use crate::folder::{OWN_FILES, Source, part_path};
 use crate::http::CheckpointInfo;
 use crate::jobs::{GoodRounds, Identity, JobName, JobState, Retention};
 
@@ -39,14 +40,11 @@ const MANIFEST: &str = "backup.json";
 const JOBS: &str = "jobs";
 const JOB_EXTENSION: &str = "job";
 const LOCK: &str = ".checkpoint-lock";
-/// The name of a checkpoint in its temporary folder.
-const STAGED: &str = "checkpoint";
 /// The length of the random end of a temporary name.
 const DRAWN_CHARACTERS: usize = 6;
-const NOT_KEPT: &str = "the disk has not kept what was written, so use another one";
 const FORMAT: u32 = 2;
-/// The largest file of a backup. FAT32 allows 4 GiB, and some network file systems only 2 GiB.
-const PART_BYTES: u64 = 2_000_000_000;
+/// Small checkpoints share their syncs, and one update of the manifest, until they add up to this size.
+pub(super) const BATCH_BYTES: u64 = 16_000_000;
 /// The names that Windows and its file servers reserve for devices, some of them with a digit at the end.
 const DEVICE_NAMES: [&str; 6] = ["con", "prn", "aux", "nul", "com", "lpt"];
 /// Number of hexadecimal digits of the digest in a checkpoint's name. They tell apart two checkpoints that have
@@ -205,11 +203,19 @@ fn folder_name(job: &JobName) -> String {
 /// A backup folder that no other process changes while this value exists.
 pub(super) struct Directory {
     root: PathBuf,
+    /// The manifest that is on disk.
     pub(super) manifest: Manifest,
+    /// The entries that the next commit replaces or removes, and the files that it adds.
+    changes: BTreeMap<JobName, Option<Job>>,
+    staging: Option<Staging>,
     _lock: Option<File>,
 }
 
 impl Directory {
+    fn new(root: &Path, manifest: Manifest, lock: Option<File>) -> Self {
+        Self { root: root.into(), manifest, changes: BTreeMap::new(), staging: None, _lock: lock }
+    }
+
     /// Opens a backup for reading. It may be on a read-only disk.
     pub(super) fn open(root: &Path) -> anyhow::Result<Self> {
         let lock = lock_shared(root)?;
@@ -220,7 +226,7 @@ impl Directory {
                 root.display()
             )));
         };
-        Ok(Self { root: root.into(), manifest, _lock: lock })
+        Ok(Self::new(root, manifest, lock))
     }
 
     /// Opens a backup whose upload may have been interrupted. The result lists every round that may be there.
@@ -246,8 +252,7 @@ impl Directory {
             }
         }
 
-        let mut directory =
-            Self { root: root.into(), manifest: listed.unwrap_or(Manifest::EMPTY), _lock: lock };
+        let mut directory = Self::new(root, listed.unwrap_or(Manifest::EMPTY), lock);
         let is_there = |job: &JobName, checkpoint: &Checkpoint| {
             let (_, index) = directory.paths(job, checkpoint);
             index.exists()
@@ -283,11 +288,7 @@ impl Directory {
             Ok(()) => {}
         }
 
-        let directory = Self {
-            root: root.into(),
-            manifest: read_manifest(root)?.unwrap_or(Manifest::EMPTY),
-            _lock: Some(lock),
-        };
+        let directory = Self::new(root, read_manifest(root)?.unwrap_or(Manifest::EMPTY), Some(lock));
 
         // Remove the temporary files of a backup that was killed.
         for name in names_in(root) {
@@ -298,7 +299,7 @@ impl Directory {
 
         if !root.join(MANIFEST).exists() {
             write_json(&root.join(MANIFEST), &directory.manifest)?;
-            sync(root)?;
+            durable::sync(root).with_context(|| format!("cannot sync {shown}"))?;
         }
         Ok(directory)
     }
@@ -330,9 +331,15 @@ impl Directory {
         self.source(job, checkpoint)?.verify()
     }
 
-    /// Writes `download` as the copy of `checkpoint`, in place of any damaged one, and verifies it.
+    fn staging(&mut self) -> io::Result<&mut Staging> {
+        let staging = self.staging.take().map_or_else(|| Staging::new(&self.root), Ok)?;
+        Ok(self.staging.insert(staging))
+    }
+
+    /// Writes `download` as the copy of `checkpoint`, in place of any damaged one, and verifies it. For a small one,
+    /// the next [commit](Self::commit) completes that.
     pub(super) async fn add(
-        &self,
+        &mut self,
         job: &JobName,
         checkpoint: &Checkpoint,
         download: Download,
@@ -341,50 +348,60 @@ impl Directory {
         let (first, index) = self.paths(job, checkpoint);
         let context = || format!("cannot write {}", first.display());
 
-        let staging = staging_in(&self.root).with_context(context)?;
-        let staged = staging.path().join(STAGED);
-        let bytes = download.bytes;
-        let target = staged.clone();
-        let written = download.read_with(bar, move |body| write_parts(&target, body, bytes, PART_BYTES));
-        let parts = written.await.with_context(context)?;
+        // A large one is put into place at once, so that a backup that is killed later need not copy it again.
+        let is_large = download.bytes >= BATCH_BYTES;
+        let mut own = is_large.then(|| Staging::new(&self.root)).transpose().with_context(context)?;
+        let staging = match &mut own {
+            Some(own) => own,
+            None => self.staging().with_context(context)?,
+        };
 
-        let folder = self.folder_of(job);
-        private::ensure_dir(&self.root.join(JOBS)).with_context(context)?;
-        private::ensure_dir(&folder).with_context(context)?;
-        for number in 0..parts.len() {
-            fs::rename(part_path(&staged, number), part_path(&first, number)).with_context(context)?;
-        }
-        sync(&folder)?;
+        let parts = staging.add_download(&first, download, bar).await.with_context(context)?;
+        staging.add_json(&index, &parts).with_context(context)?;
+        own.map_or(Ok(()), |own| own.publish(&self.root.join(JOBS)))
+    }
 
-        write_json(&index, &parts)?;
-        self.verify(job, checkpoint).context(NOT_KEPT)
+    /// Has the next [commit](Self::commit) replace the manifest's entry of a job, or remove it.
+    pub(super) fn set(&mut self, name: &JobName, job: Option<Job>) {
+        self.changes.insert(name.clone(), job);
     }
 
     /// Gives each checkpoint of `job` its own manifest, unless it has one.
-    fn describe_rounds(&self, name: &JobName, job: &Job) -> anyhow::Result<()> {
+    fn describe_rounds(&mut self, name: &JobName, job: &Job, written_ms: u64) -> anyhow::Result<()> {
+        let manifest = Manifest { jobs: [(name.clone(), job.clone())].into(), written_ms, ..self.manifest };
         for checkpoint in &job.checkpoints {
             let path = self.folder_of(name).join(checkpoint.name()).with_extension(JOB_EXTENSION);
             if !path.exists() {
-                let jobs = [(name.clone(), job.clone())].into();
-                write_json(&path, &Manifest { jobs, ..self.manifest })?;
+                let added = self.staging().and_then(|staging| staging.add_json(&path, &manifest));
+                added.with_context(|| format!("cannot write {}", path.display()))?;
             }
         }
         Ok(())
     }
 
-    /// Replaces the manifest's entry of `job`, or removes it. Then deletes the job's other checkpoints.
-    pub(super) fn commit(&mut self, name: &JobName, job: Option<Job>) -> anyhow::Result<()> {
-        if self.manifest.jobs.get(name) != job.as_ref() {
-            self.manifest.written_ms = self.manifest.next_ms();
-            if let Some(job) = &job {
-                self.describe_rounds(name, job)?;
-            }
+    /// Makes the added checkpoints and the changed entries durable. Then deletes the other checkpoints of those jobs.
+    pub(super) fn commit(&mut self) -> anyhow::Result<()> {
+        let mut changes = std::mem::take(&mut self.changes);
+        let names: Vec<JobName> = changes.keys().cloned().collect();
+        changes.retain(|name, job| self.manifest.jobs.get(name) != job.as_ref());
 
-            self.manifest.jobs.remove(name);
-            self.manifest.jobs.extend(job.map(|job| (name.clone(), job)));
+        let written_ms = self.manifest.next_ms();
+        for (name, job) in &changes {
+            job.iter().try_for_each(|job| self.describe_rounds(name, job, written_ms))?;
+        }
+        if let Some(staging) = self.staging.take() {
+            staging.publish(&self.root.join(JOBS))?;
+        }
+
+        if !changes.is_empty() {
+            self.manifest.written_ms = written_ms;
+            for (name, job) in changes {
+                self.manifest.jobs.remove(&name);
+                self.manifest.jobs.extend(job.map(|job| (name, job)));
+            }
             write_json(&self.root.join(MANIFEST), &self.manifest)?;
         }
-        self.prune(name, &[])
+        names.iter().try_for_each(|name| self.prune(name, &[]))
     }
 
     /// Deletes the checkpoints of a job that are neither in the manifest nor `wanted`, and temporary files.
@@ -496,10 +513,6 @@ fn parse_manifest(root: &Path, path: &Path) -> Result<Option<Manifest>, BadInput
 
 fn names_in(folder: &Path) -> BTreeSet<PathBuf> {
     folder.read_dir().into_iter().flatten().flatten().map(|entry| entry.file_name().into()).collect()
-}
-
-fn sync(folder: &Path) -> anyhow::Result<()> {
-    durable::sync(folder).with_context(|| format!("cannot sync {}", folder.display()))
 }
 
 fn remove(path: &Path) -> anyhow::Result<()> {

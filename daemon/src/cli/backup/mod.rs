@@ -3,6 +3,7 @@
 mod directory;
 mod origin;
 mod restore;
+mod staging;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 use anyhow::{bail, ensure};
 use clap::Args;
 
-use self::directory::{Checkpoint, Directory, Job};
+use self::directory::{BATCH_BYTES, Checkpoint, Directory, Job};
 use self::origin::Origin;
 pub(super) use self::restore::RestoreArgs;
 use super::{Connection, print_line, progress_bar};
@@ -53,9 +54,26 @@ fn rounds(checkpoints: &[Checkpoint]) -> String {
     format!("{} {}", if rounds.len() == 1 { "round" } else { "rounds" }, rounds.join(", "))
 }
 
+/// The work since the last commit of the backup.
+#[derive(Default)]
+struct Pending {
+    /// The size of the checkpoints that were copied or verified.
+    bytes: u64,
+    /// What to print once it is true.
+    summaries: Vec<String>,
+}
+
+impl Pending {
+    fn commit(&mut self, directory: &mut Directory) -> anyhow::Result<()> {
+        directory.commit()?;
+        std::mem::take(self).summaries.into_iter().for_each(print_line);
+        Ok(())
+    }
+}
+
 impl BackupArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let origin = match &self.store {
+        let mut origin = match &self.store {
             Some(path) => Origin::store(path).await?,
             None => Origin::cluster(self.connection.client()).await?,
         };
@@ -77,13 +95,23 @@ impl BackupArgs {
         }
 
         let mut failed = BTreeSet::new();
+        let mut pending = Pending::default();
         for job in &jobs {
-            match self.update(&origin, &mut directory, job).await {
+            match self.update(&mut origin, &mut directory, job, &mut pending).await {
                 Ok(true) => {}
                 Ok(false) => _ = failed.insert(job.to_string()),
-                Err(error) => return Err(error.context(format!("cannot back up job {job}"))),
+                Err(error) => {
+                    pending.commit(&mut directory)?;
+                    return Err(error.context(format!("cannot back up job {job}")));
+                }
+            }
+
+            if pending.bytes >= BATCH_BYTES {
+                pending.commit(&mut directory)?;
+                origin.expire_listing();
             }
         }
+        pending.commit(&mut directory)?;
 
         for (job, lag) in origin.lagging() {
             let newest = directory.manifest.jobs.get(job).and_then(|job| job.checkpoints.first());
@@ -106,31 +134,39 @@ impl BackupArgs {
         Ok(())
     }
 
-    /// Brings the backup of one job up to date. Returns whether it is complete; if not, has said why.
+    /// Prepares the update of one job's backup. Returns whether it is complete; if not, has said why.
     async fn update(
         &self,
-        origin: &Origin,
+        origin: &mut Origin,
         directory: &mut Directory,
         name: &JobName,
+        pending: &mut Pending,
     ) -> anyhow::Result<bool> {
         let old = directory.manifest.jobs.get(name).filter(|_| !self.forget.contains(name)).cloned();
         'listing: for _ in 0..MAX_LISTINGS {
-            let mut job = origin.describe(name).await?;
-            match &old {
-                None if job.checkpoints.is_empty() => return directory.commit(name, None).map(|()| true),
-                Some(old) if job.checkpoints.is_empty() => {
+            let described = origin.describe(name).await?;
+            let checkpoints =
+                described.as_ref().or(old.as_ref()).into_iter().flat_map(|job| &job.checkpoints);
+            pending.bytes += checkpoints.map(|checkpoint| checkpoint.bytes).sum::<u64>();
+
+            let mut job = match (described, &old) {
+                (None, None) => {
+                    directory.set(name, None);
+                    return Ok(true);
+                }
+                (None, Some(old)) => {
                     let kept = rounds(&old.checkpoints);
                     print_line(format_args!(
                         "job {name}: no longer exists; keeping {kept} until you pass --forget {name}"
                     ));
                     return Ok(is_intact(directory, name, old));
                 }
-                Some(old) if !continues(&job, old) => {
+                (Some(job), Some(old)) if !continues(&job, old) => {
                     explain_divergence(name, &job, old);
                     return Ok(false);
                 }
-                _ => {}
-            }
+                (Some(job), _) => job,
+            };
 
             // Rounds that an interrupted backup has left must not take the space of the new ones.
             directory.prune(name, &job.checkpoints)?;
@@ -170,8 +206,8 @@ impl BackupArgs {
             }
 
             let summary = format!("job {name}: {}; copied {}", rounds(&job.checkpoints), size(copied_bytes));
-            directory.commit(name, Some(job))?;
-            print_line(summary);
+            pending.summaries.push(summary);
+            directory.set(name, Some(job));
             return Ok(is_complete);
         }
 
@@ -186,7 +222,7 @@ impl BackupArgs {
 /// dropped the checkpoint.
 async fn copy(
     origin: &Origin,
-    directory: &Directory,
+    directory: &mut Directory,
     job: &JobName,
     checkpoint: &Checkpoint,
 ) -> anyhow::Result<Option<u64>> {

@@ -10,17 +10,23 @@ use storage::StorageError;
 use super::directory::{Checkpoint, Job};
 use crate::BadInput;
 use crate::client::{Client, Download, RETRY_TIMEOUT, code_of};
-use crate::http::{CheckpointInfo, Code};
-use crate::jobs::{Catalog, Identity, JobName, JobState, JobStatus, Lag, recorded_lease, surviving_catalogs};
+use crate::http::{CatalogInfo, CheckpointInfo, Code};
+use crate::jobs::{
+    Catalog, Identity, JobName, JobState, JobStatus, Lag, recorded_leases, surviving_catalogs,
+};
 
 pub(super) enum Origin {
     Cluster {
         client: Client,
         jobs: BTreeMap<JobName, JobStatus>,
+        /// The jobs as they were when the backup began, until they are described or too old.
+        listed: BTreeMap<JobName, Job>,
     },
     Store {
         survivor: Box<Survivor>,
         catalogs: BTreeMap<JobName, Catalog>,
+        /// The state and the latest fencing token of each of those jobs.
+        leases: BTreeMap<JobName, (JobState, u64)>,
         /// What is wrong with the database, if it is beyond repair.
         damage: Option<String>,
     },
@@ -31,11 +37,29 @@ pub(super) async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<JobName
     Ok(client.jobs().await?.into_iter().map(|status| (status.job.clone(), status)).collect())
 }
 
-/// Returns the retained checkpoints of `job`, newest first.
-pub(super) async fn checkpoints(client: &Client, job: &JobName) -> anyhow::Result<Vec<Checkpoint>> {
-    let path = format!("/v1/jobs/{job}/checkpoints");
-    let listed: Vec<CheckpointInfo> = client.retrying(RETRY_TIMEOUT).get(&path).await?;
-    Ok(listed.into_iter().map(Checkpoint::from).collect())
+/// Describes every job that has a checkpoint, or `only` that one. The `statuses` must have been read before, so that a
+/// finished job has its last round.
+pub(super) async fn describe_jobs(
+    client: &Client,
+    only: Option<&JobName>,
+    statuses: &BTreeMap<JobName, JobStatus>,
+) -> anyhow::Result<BTreeMap<JobName, Job>> {
+    let filter = only.map(|job| format!("?job={job}")).unwrap_or_default();
+    let catalogs: Vec<CatalogInfo> =
+        client.retrying(RETRY_TIMEOUT).get(&format!("/v1/catalogs{filter}")).await?;
+
+    let describe = |CatalogInfo { job, identity, retention, checkpoints }| {
+        let status = statuses.get(&job);
+        let described = Job {
+            identity,
+            state: status.map_or(JobState::Waiting, JobStatus::lasting_state),
+            retention,
+            good_rounds: status.map(|status| status.good_rounds).unwrap_or_default(),
+            checkpoints: checkpoints.into_iter().map(Checkpoint::from).collect(),
+        };
+        (job, described)
+    };
+    Ok(catalogs.into_iter().map(describe).collect())
 }
 
 impl Origin {
@@ -45,7 +69,8 @@ impl Origin {
                 .context("a backup needs a leader; to copy only what this host has, stop it and use --store"),
             None => error,
         })?;
-        Ok(Self::Cluster { client, jobs: statuses })
+        let listed = describe_jobs(&client, None, &statuses).await?;
+        Ok(Self::Cluster { client, jobs: statuses, listed })
     }
 
     /// Reads the store in the folder `path`, or the one whose database is the file `path`, without changing it.
@@ -97,7 +122,8 @@ impl Origin {
             }
         }
 
-        Ok(Self::Store { survivor: Box::new(survivor), catalogs, damage })
+        let leases = recorded_leases(catalogs.keys(), &survivor.records());
+        Ok(Self::Store { survivor: Box::new(survivor), catalogs, leases, damage })
     }
 
     pub(super) fn jobs(&self) -> Vec<JobName> {
@@ -124,38 +150,38 @@ impl Origin {
         }
     }
 
-    /// Describes `job` as it is now. A job that does not exist has no checkpoints.
-    pub(super) async fn describe(&self, job: &JobName) -> anyhow::Result<Job> {
-        Ok(match self {
-            Self::Cluster { client, .. } => {
-                let path = format!("/v1/jobs/{job}/retention");
-                // The state is read first, so that a finished job has its last round.
-                let status = statuses(client).await?.remove(job);
-                Job {
-                    state: status.as_ref().map_or(JobState::Waiting, JobStatus::lasting_state),
-                    good_rounds: status.map(|status| status.good_rounds).unwrap_or_default(),
-                    retention: client.retrying(RETRY_TIMEOUT).get(&path).await?,
-                    checkpoints: checkpoints(client, job).await?,
-                    // Read last, so that the rounds of a job that has just started anew never pass for the old job's.
-                    identity: client.retrying(RETRY_TIMEOUT).identity(job).await?,
+    /// Makes [`describe`](Self::describe) ask for each further job, because running jobs may have moved on.
+    pub(super) fn expire_listing(&mut self) {
+        if let Self::Cluster { listed, .. } = self {
+            listed.clear();
+        }
+    }
+
+    /// Describes `job`, if it has a checkpoint. A repeated call describes it as it is then.
+    pub(super) async fn describe(&mut self, job: &JobName) -> anyhow::Result<Option<Job>> {
+        match self {
+            Self::Cluster { client, listed, .. } => {
+                if let Some(described) = listed.remove(job) {
+                    return Ok(Some(described));
                 }
+                let status = client.retrying(RETRY_TIMEOUT).find_job(job).await?;
+                let statuses = status.into_iter().map(|status| (job.clone(), status)).collect();
+                Ok(describe_jobs(client, Some(job), &statuses).await?.remove(job))
             }
-            Self::Store { survivor, catalogs, .. } => {
-                let catalog = catalogs.get(job);
-                let (state, token) = recorded_lease(job, &survivor.records());
-                Job {
-                    identity: Identity { lineage: catalog.and_then(|catalog| catalog.lineage), token },
+            Self::Store { catalogs, leases, .. } => {
+                let Some(catalog) = catalogs.get(job).filter(|catalog| catalog.newest().is_some()) else {
+                    return Ok(None);
+                };
+                let (state, token) = leases[job];
+                Ok(Some(Job {
+                    identity: Identity { lineage: catalog.lineage, token },
                     state,
-                    good_rounds: catalog.map(Catalog::good_rounds).unwrap_or_default(),
-                    retention: catalog.map(|catalog| catalog.retention).unwrap_or_default(),
-                    checkpoints: catalog
-                        .into_iter()
-                        .flat_map(CheckpointInfo::all)
-                        .map(Checkpoint::from)
-                        .collect(),
-                }
+                    good_rounds: catalog.good_rounds(),
+                    retention: catalog.retention,
+                    checkpoints: CheckpointInfo::all(catalog).into_iter().map(Checkpoint::from).collect(),
+                }))
             }
-        })
+        }
     }
 
     /// Starts to download `checkpoint`. Returns `None` if the job has dropped it since it was listed.

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail, ensure};
 use axum::http::Method;
 use clap::Args;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use super::directory::{Checkpoint, Directory, Job};
-use super::origin::{checkpoints, statuses};
+use super::origin::{describe_jobs, statuses};
 use super::rounds;
 use crate::BadInput;
 use crate::cli::paths::own_path;
@@ -18,6 +20,10 @@ use crate::client::{Client, RETRY_TIMEOUT};
 use crate::http::CheckpointInfo;
 use crate::jobs::{GoodRounds, Identity, JobName, JobState, MAX_RETAINED, PutOptions};
 use crate::view::list;
+
+/// The time of a job up to this size goes into waiting for the cluster's disks, so such jobs are restored concurrently.
+const SMALL_JOB_BYTES: u64 = 1_000_000;
+const CONCURRENT_JOBS: usize = 32;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RestoreArgs {
@@ -77,16 +83,18 @@ impl RestoreArgs {
         );
 
         let states = statuses(&client).await?;
+        let mut described = describe_jobs(&client, None, &states).await?;
         let mut plan = Vec::new();
         for (name, job) in &jobs {
-            let present = Present {
-                checkpoints: checkpoints(&client, name).await?,
-                identity: client.retrying(RETRY_TIMEOUT).identity(name).await?,
-                state: states.get(name).map_or(JobState::Waiting, |status| status.state),
-            };
+            let found = described.remove(name).map(|found| (found.identity, found.checkpoints));
+            let (identity, checkpoints) = found.unwrap_or_default();
+            let state = states.get(name).map_or(JobState::Waiting, |status| status.state);
+            let present = Present { identity, state, checkpoints };
             let needs_restore =
                 present.needs_restore(name, &directory.manifest.jobs[name], job.checkpoints[0].round)?;
-            check_intact(&client, name, job).await?;
+            if present.newest().is_some() {
+                check_intact(&client, name, job).await?;
+            }
 
             if needs_restore {
                 plan.push((name, job, present.newest()));
@@ -99,19 +107,22 @@ impl RestoreArgs {
             }
         }
 
-        for (name, job, newest) in plan {
+        let restore_one = async |&(name, job, newest): &(&JobName, &Job, Option<u64>)| {
             let restored = restore(&client, &directory, name, job, newest).await;
-            restored.with_context(|| {
+            let kept = restored.with_context(|| {
                 format!("job {name} is not restored yet; repeat this command to continue")
             })?;
             let state = match job.state {
                 JobState::Waiting => String::new(),
                 state => format!("; it is {state} until `checkpoint-store resume --job {name}`"),
             };
-            print_line(format_args!(
-                "job {name}: restored {}{state}",
-                rounds(&checkpoints(&client, name).await?)
-            ));
+            anyhow::Ok(format!("job {name}: restored {}{state}", rounds(&kept)))
+        };
+        for together in plan.chunk_by(|(_, first, _), (_, second, _)| is_small(first) && is_small(second)) {
+            let mut summaries = stream::iter(together).map(&restore_one).buffered(CONCURRENT_JOBS);
+            while let Some(summary) = summaries.try_next().await? {
+                print_line(summary);
+            }
         }
 
         ensure!(
@@ -121,6 +132,10 @@ impl RestoreArgs {
         );
         Ok(())
     }
+}
+
+fn is_small(job: &Job) -> bool {
+    job.checkpoints.iter().map(|checkpoint| checkpoint.bytes).sum::<u64>() <= SMALL_JOB_BYTES
 }
 
 /// Fails if the cluster lists the job as restored, but could resume it only from before the backup. Warns of pinned
@@ -207,14 +222,15 @@ impl Present {
     }
 }
 
-/// Stores the checkpoints of `job` after the round `newest`, which an earlier attempt has reached.
+/// Stores the checkpoints of `job` after the round `newest`, which an earlier attempt has reached. Returns those that
+/// the job then has.
 async fn restore(
     client: &Client,
     directory: &Directory,
     name: &JobName,
     job: &Job,
     newest: Option<u64>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<Checkpoint>> {
     let call = async |method: Method, path: &str, body: Value| {
         let path = format!("/v1/jobs/{name}/{path}");
         client.retrying(RETRY_TIMEOUT).call::<Value>(method, &path, &body).await.map(drop)
@@ -236,7 +252,7 @@ async fn restore(
         let Checkpoint { round, metric, pinned, .. } = *checkpoint;
         if Some(round) > newest {
             let source = Arc::new(directory.source(name, checkpoint)?);
-            let bar = progress_bar();
+            let bar = if is_small(job) { ProgressBar::hidden() } else { progress_bar() };
             let options = PutOptions { round: Some(round), metric, ..PutOptions::default() };
             client.retrying(RETRY_TIMEOUT).put(name, source.clone(), options, &bar).await?;
         }
@@ -246,8 +262,12 @@ async fn restore(
     }
 
     match job.state {
-        JobState::Stopped => Ok(()),
-        JobState::Finished => call(Method::POST, "finish", json!({})).await,
-        _ => call(Method::POST, "resume", json!({})).await,
+        JobState::Stopped => {}
+        JobState::Finished => call(Method::POST, "finish", json!({})).await?,
+        _ => call(Method::POST, "resume", json!({})).await?,
     }
+
+    let path = format!("/v1/jobs/{name}/checkpoints");
+    let listed: Vec<CheckpointInfo> = client.retrying(RETRY_TIMEOUT).get(&path).await?;
+    Ok(listed.into_iter().map(Checkpoint::from).collect())
 }

@@ -204,7 +204,7 @@ impl RunArgs {
 
         tokio::select! {
             code = runner.run() => code,
-            never = outage::explain_outages(&runner.client) => match never {},
+            never = outage::explain_outages(&runner.client, runner.job()) => match never {},
         }
     }
 }
@@ -383,8 +383,7 @@ impl Runner {
 
     /// Returns the job's status, if a leader answers.
     async fn status(&self) -> Option<JobStatus> {
-        let statuses = self.client.get::<Vec<JobStatus>>("/v1/status/jobs").await.ok()?;
-        statuses.into_iter().find(|status| status.job == *self.job())
+        self.client.find_job(self.job()).await.ok()?
     }
 
     async fn explain_wait(&self) -> std::convert::Infallible {

@@ -8,17 +8,18 @@ use tokio::time::{sleep, timeout};
 use super::log;
 use crate::client::Client;
 use crate::cluster::{Health, Status};
+use crate::jobs::JobName;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than an ordinary election, which needs no explanation.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs forever, and logs an outage whenever its causes change.
-pub(super) async fn explain_outages(client: &Client) -> Infallible {
+pub(super) async fn explain_outages(client: &Client, job: &JobName) -> Infallible {
     let mut logged = None;
     loop {
         // One request to the leader costs less than the status, which polls every host.
-        let answer = timeout(LEADER_TIMEOUT, client.jobs()).await;
+        let answer = timeout(LEADER_TIMEOUT, client.retrying(LEADER_TIMEOUT).find_job(job)).await;
 
         if matches!(answer, Ok(Ok(_))) {
             if logged.take().is_some() {

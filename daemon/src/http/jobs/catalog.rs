@@ -1,18 +1,19 @@
 //! The routes that list checkpoints, and decide which ones a job keeps.
 
 use axum::http::StatusCode;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::{Answer, CheckpointInfo, OfJob};
+use super::{Answer, CheckpointInfo, JobFilter, OfJob};
 use crate::http::extract::{Json, Path, Problem, Query, Ready};
-use crate::jobs::{Catalog, Change, JobName, Readiness, Retention, RetentionChange};
+use crate::jobs::{Catalog, Change, Identity, JobName, Readiness, Retention, RetentionChange};
 
 pub(super) fn routes() -> OpenApiRouter<Readiness> {
     OpenApiRouter::default()
         .routes(routes!(list))
+        .routes(routes!(catalogs))
         .routes(routes!(delete))
         .routes(routes!(retention, set_retention))
         .routes(routes!(rollback))
@@ -31,6 +32,31 @@ async fn list(Ready(jobs): Ready) -> Answer<Vec<CheckpointInfo>> {
         info.held_bytes = Some(bytes);
     }
     Ok(Json(listed))
+}
+
+/// All that a backup needs to know of a job, besides its state.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct CatalogInfo {
+    pub(crate) job: JobName,
+    pub(crate) identity: Identity,
+    pub(crate) retention: Retention,
+    /// Newest first.
+    pub(crate) checkpoints: Vec<CheckpointInfo>,
+}
+
+/// List the identity, the retention policy and all checkpoints of every job that has one.
+#[utoipa::path(get, path = "/v1/catalogs", params(JobFilter), responses((status = 200, body = [CatalogInfo])))]
+async fn catalogs(
+    Ready(jobs): Ready,
+    Query(JobFilter { job }): Query<JobFilter>,
+) -> Answer<Vec<CatalogInfo>> {
+    let info = |(catalog, identity): (Catalog, Identity)| CatalogInfo {
+        identity,
+        retention: catalog.retention,
+        checkpoints: CheckpointInfo::all(&catalog),
+        job: catalog.job,
+    };
+    Ok(Json(jobs.catalogs(job).await?.into_iter().map(info).collect()))
 }
 
 /// Delete a job's checkpoints and end its lease. The name may be used again.

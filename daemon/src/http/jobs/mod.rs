@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 
+pub(crate) use self::catalog::CatalogInfo;
 use self::stream::Streams;
 pub(crate) use self::transfer::FileInfo;
 use super::extract::{Json, Problem};
@@ -79,6 +80,13 @@ impl CheckpointInfo {
 #[into_params(parameter_in = Path)]
 pub(super) struct OfJob {
     pub(super) job: JobName,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct JobFilter {
+    /// List only this job. The list is empty if there is no such job.
+    job: Option<JobName>,
 }
 
 #[derive(Deserialize, IntoParams)]

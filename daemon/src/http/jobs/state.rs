@@ -6,7 +6,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::{Answer, LeaseQuery, OfJob};
+use super::{Answer, JobFilter, LeaseQuery, OfJob};
 use crate::http::extract::{Empty, Json, Path, Problem, Query, Ready};
 use crate::jobs::{Control, Identity, JobStatus, LogPart, Metrics, Readiness};
 
@@ -20,10 +20,13 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(job_identity, restore_identity))
 }
 
-/// List the state of every job.
-#[utoipa::path(get, path = "/v1/status/jobs", responses((status = 200, body = [JobStatus])))]
-async fn statuses(Ready(jobs): Ready) -> Answer<Vec<JobStatus>> {
-    Ok(Json(jobs.statuses().await?))
+/// List the state of every job, or of one.
+#[utoipa::path(get, path = "/v1/status/jobs", params(JobFilter), responses((status = 200, body = [JobStatus])))]
+async fn statuses(Ready(jobs): Ready, Query(JobFilter { job }): Query<JobFilter>) -> Answer<Vec<JobStatus>> {
+    Ok(Json(match job {
+        Some(job) => Vec::from_iter(jobs.status(&job).await?),
+        None => jobs.statuses().await?,
+    }))
 }
 
 #[derive(Deserialize, IntoParams)]

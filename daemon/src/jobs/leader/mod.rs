@@ -3,6 +3,7 @@
 
 mod leases;
 mod liveness;
+mod overview;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::events::Event;
 use super::expiry::Expiry;
 use super::history::{self, Addition, Batch, Index};
 use super::identity::{Identity, MAX_RESTORED_TOKEN};
-use super::lease::{Claim, JobState, JobStatus, Lease, Status};
+use super::lease::{Claim, Lease, Status};
 use super::outage::Outage;
 use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
@@ -150,65 +151,6 @@ impl Leader {
 
     async fn empty_blob(&self) -> Result<PinnedBlob, Error> {
         Ok(self.node.store.blobs().upload_file().finish().await?)
-    }
-
-    /// The catalog of every job that has a checkpoint.
-    pub(super) async fn list(&self) -> Result<Vec<Catalog>, Error> {
-        let mut all = Catalog::all(&self.node.store.list().await?);
-        for catalog in &mut all {
-            let known = self.jobs.lock().get(&catalog.job).and_then(|job| job.catalog.known());
-            *catalog = known.unwrap_or_else(|| catalog.clone());
-        }
-        all.retain(|catalog| catalog.newest().is_some());
-        Ok(all)
-    }
-
-    /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name.
-    pub(super) async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
-        let catalogs = self.list().await?;
-        let records = self.node.store.list().await?;
-        let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, record)).collect();
-        let leases = newest.values().copied().filter_map(Lease::of);
-        let mut leases: BTreeMap<_, _> =
-            leases.filter_map(|lease| Some((lease.job.clone()?, lease))).collect();
-        for catalog in &catalogs {
-            leases.entry(catalog.job.clone()).or_default();
-        }
-
-        let describe = |(name, stored): (JobName, Lease)| {
-            let job = self.job(&name);
-            let lease = job.lease.known().unwrap_or(stored);
-            let catalog = catalogs.iter().find(|catalog| catalog.job == name);
-            let put_unix_s = catalog.map(|catalog| catalog.put_unix_s).filter(|time| *time > 0);
-            let round = catalog.and_then(Catalog::newest_round);
-            let claimants = self.claimants(&name);
-            let standing_by = self.standing_by(&name);
-            let history = newest.get(&name.history_slot()).copied().and_then(Index::of);
-            let is_held = self.is_held(&lease);
-            let catalog = catalog.cloned().map(|catalog| catalog.after_failures(lease.failures));
-            let mut status = JobStatus {
-                attendance: history.as_ref().and_then(|index| index.attendance),
-                warnings: history.as_ref().map(|index| index.warnings.clone()).unwrap_or_default(),
-                output: history.and_then(|index| index.output),
-                round,
-                checkpoint_age_s: put_unix_s.map(|time| self.unix_s().saturating_sub(time)),
-                lag: lease.holder().and_then(|holder| self.current_lag(holder)),
-                takeover_in_s: lease.holder().and_then(|holder| self.wait_for_saves(holder)),
-                good_rounds: catalog.map(|catalog| catalog.good_rounds()).unwrap_or_default(),
-                ..lease.describe(name, is_held, &claimants, &standing_by, job.error_of(&lease))
-            };
-            status.events.extend(self.ending(&job, &lease).filter(|_| !is_held).map(|(_, event)| event));
-            status
-        };
-
-        let mut statuses: Vec<JobStatus> = leases.into_iter().map(describe).collect();
-        for run in queue::queue(queue::submissions(&records)).iter().skip(1) {
-            let waits = |status: &&mut JobStatus| status.job == run.job && status.host.is_none();
-            statuses.iter_mut().filter(waits).for_each(|status| status.state = JobState::Queued);
-        }
-
-        self.node.store.confirm(self.epoch, Confirmation::Index).await?;
-        Ok(statuses)
     }
 
     /// Adds `batch` to a job's history, if `from` holds the lease `token`.
