@@ -266,10 +266,11 @@ fn an_impossible_comparison_starts_nothing() {
         ("compare --nodes 4 --survive 3", "--survive"),
         ("compare --vary nodes", "--vary nodes: expected OPTION=VALUE"),
         ("compare --vary node=5,6", "did you mean nodes?"),
-        ("compare --vary nodes=5,5", "already named"),
+        ("compare --vary nodes=5,5", "5 is named twice"),
+        ("compare --vary =5,6", "expected OPTION=VALUE"),
         ("compare --vary nodes=5,1", "--nodes 1: "),
         ("compare --vary delay_ms=5,far", "delay_ms=far"),
-        ("compare --vary seed=1,2", "seed: not allowed"),
+        ("compare --vary seed=1,2", "use --seed"),
         ("compare --vary backend=raft,gossip", "backends are compared anyway"),
         ("compare --nodes 5 --vary nodes=5,6", "another argument sets --nodes too"),
         ("compare 'raft --heartbeat 90' gossip --vary heartbeat=50,60", "sets --heartbeat too"),
@@ -286,24 +287,6 @@ fn a_list_of_values_points_to_the_scan() {
     let dir = tempfile::tempdir().unwrap();
     let printed = harness(dir.path(), &["compare", "--nodes", "5,10"]);
     assert!(printed.code == 2 && printed.err.contains("use --vary nodes=5,10"), "{}", printed.err);
-}
-
-#[test]
-fn a_bad_scan_is_refused_and_starts_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    for (scan, problem) in [
-        ("nodes", "expected OPTION=VALUE"),
-        ("=1,2", "expected OPTION=VALUE"),
-        ("nodes=5,4,5", "5 is named twice"),
-        ("nodez=4,5", "did you mean nodes?"),
-        ("nodes=5,2", "--nodes 2: "),
-        ("seed=1,2", "use --seed"),
-        ("rounds=1,2", "another argument sets --rounds too"),
-    ] {
-        let printed = harness(dir.path(), &["compare", "--simulate", "--rounds", "2", "--vary", scan]);
-        assert!(printed.code == 2 && printed.err.contains(problem), "{scan}: {}", printed.err);
-    }
-    assert!(!dir.path().join("results").exists());
 }
 
 #[test]

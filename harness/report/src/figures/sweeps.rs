@@ -52,7 +52,7 @@ pub(super) fn draw(sweep: &Sweep, scan: &Scan, metrics: &[Metric]) -> Option<Fig
         title: format!("Results by {}", scan.title()),
         caption: String::new(),
         how: "Durations are medians of the finished trials, and other values are means. Vertical bars are 95 % \
-              confidence intervals."
+              confidence intervals, or the range for a median of fewer than six samples."
             .into(),
         height: top + PANEL_HEIGHT * metrics.len().div_ceil(COLUMNS) as f64,
         body: html! { (legend) @for panel in panels { (panel) } },
