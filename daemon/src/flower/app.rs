@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::config::{RunConfig, read_toml};
+use super::config::{RunConfig, read_project};
 use super::files::{self, Fingerprints, Origin, PROJECT_FILE};
 use super::protocol::Code;
 use super::settings::Settings;
@@ -53,7 +53,7 @@ impl Project {
         overrides: &RunConfig,
         state_dir: Option<&Path>,
     ) -> Result<Self, BadInput> {
-        let table = read_toml(&dir.join(PROJECT_FILE)).map_err(|problem| not_an_app(&problem))?;
+        let table = read_project(&dir.join(PROJECT_FILE)).map_err(|problem| not_an_app(&problem))?;
         let listing = files::list(dir, |_| None)
             .map_err(|error| not_an_app(&format!("{} cannot be read ({error})", dir.display())))?;
         Self::new(table, Origin::Folder(dir), listing.files, job, overrides, state_dir)

@@ -86,7 +86,18 @@ impl RunConfig {
     }
 }
 
-pub(super) fn read_toml(path: &Path) -> Result<Table, String> {
+/// Reads an app's `pyproject.toml`, which Flower must be able to read too.
+pub(super) fn read_project(path: &Path) -> Result<Table, String> {
+    if text::read_verbatim(path).is_ok_and(|text| text.starts_with('\u{feff}')) {
+        let shown = path.display();
+        return Err(format!(
+            "Flower cannot read the byte order mark of {shown}; save it as UTF-8 without a BOM"
+        ));
+    }
+    read_toml(path)
+}
+
+fn read_toml(path: &Path) -> Result<Table, String> {
     let shown = path.display();
     let text = text::read(path).map_err(|error| format!("{shown} cannot be read ({error})"))?;
     text::parse_toml(&text).map_err(|problem| format!("{shown} is not valid TOML ({problem})"))
@@ -159,6 +170,7 @@ mod tests {
         let file = dir.path().join("RUN.TOML").display().to_string();
         std::fs::write(&file, "\u{feff}a = 1\r\n").unwrap();
         assert_eq!(parse(&file), parse("a=1"));
+        assert!(read_project(Path::new(&file)).unwrap_err().contains("byte order mark"));
 
         std::fs::write(&file, "a = 1\r\nb = 0,5\r\n").unwrap();
         let error = parse(&file).unwrap_err();

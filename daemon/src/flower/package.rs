@@ -18,6 +18,7 @@ use replication::checkpoint::{FileEntry, FileKind};
 use support::private;
 
 use super::app::{App, Environment, Options, Project};
+use super::config::read_project;
 use super::files::{self, Fingerprints, Listing, Origin, PROJECT_FILE};
 use super::omit::{self, Reason};
 use super::{git, process};
@@ -143,6 +144,8 @@ impl Packer {
     /// Adds the app in the canonical folder `root`. Links become copies.
     fn add_folder(&mut self, root: &Path, selection: &Selection) -> anyhow::Result<()> {
         ensure!(root.join(PROJECT_FILE).is_file(), "it has no {PROJECT_FILE}; {NAME_AN_APP}");
+        // Flower's own error would not name the file or the cause.
+        read_project(&root.join(PROJECT_FILE)).map_err(anyhow::Error::msg)?;
 
         let bundle = process::bundle(&selection.python, root)?;
         let Listing { files, left_out } = select(root, &bundle.files, selection)?;

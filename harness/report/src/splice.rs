@@ -28,7 +28,7 @@ impl Document {
         let start = text.find(BEGIN).ok_or_else(wanted)?;
         let rest = &text[start + BEGIN.len()..];
         let line = rest.lines().next().unwrap_or_default();
-        let dirs = line.strip_suffix(BEGIN_END).ok_or_else(wanted)?;
+        let dirs = line.trim_end().strip_suffix(BEGIN_END).ok_or_else(wanted)?;
         let body = &rest[line.len()..];
         let end = body.find(END).ok_or_else(wanted)?;
         if body[end + END.len()..].contains(BEGIN) {
@@ -71,6 +71,7 @@ mod tests {
         let text = "# Title\n\n<!-- harness report -->\n<!-- end of harness report -->\n\nMore.\n";
         let document = Document::parse(text).unwrap();
         assert!(document.dirs.is_empty() && document.section.is_empty());
+        assert_eq!(Document::parse(&text.replacen("-->", "--> ", 1)).as_ref(), Ok(&document));
         let dirs = [PathBuf::from("results/a/1/"), PathBuf::from("results/b/2")];
         let spliced = document.with(&dirs, "\nA table.\n\n").unwrap();
         let again = Document::parse(&spliced).unwrap();
