@@ -119,7 +119,7 @@ impl RestoreArgs {
             anyhow::Ok(format!("job {name}: restored {}{state}", rounds(&kept)))
         };
         for together in plan.chunk_by(|(_, first, _), (_, second, _)| is_small(first) && is_small(second)) {
-            let mut summaries = stream::iter(together).map(&restore_one).buffered(CONCURRENT_JOBS);
+            let mut summaries = stream::iter(together).map(restore_one).buffered(CONCURRENT_JOBS);
             while let Some(summary) = summaries.try_next().await? {
                 print_line(summary);
             }
