@@ -293,7 +293,7 @@ fn help_names_every_option_with_its_default() {
         "[default: 10; on",
         "[default: 120s, or",
         "[default: 1000-2000ms, longer above 100 nodes and with a slow --link]",
-        "[default: a tenth of the shortest election timeout, a quarter with gossip, at most 2s; longer with a slow --link]",
+        "[default: 2/5 of the shortest election timeout, 1/4 with chitchat, at most 2s]",
         "[default: 127.0.0.0,",
         "[default: results/run]",
         "half of its workers, rounded up",

@@ -210,6 +210,33 @@ fn the_examples_of_each_format_survive_a_failover() {
 }
 
 #[test]
+fn default_timers_do_not_choke_a_crowded_network() {
+    let settings = [
+        "raft --nodes 60 --link rate_mbit_per_s=0.15",
+        "ledger --nodes 13 --link rate_mbit_per_s=0.1",
+        "gossip --nodes 41 --link rate_mbit_per_s=1.5,shared_air=true",
+        "chitchat --nodes 30 --link rate_mbit_per_s=1,shared_air=true",
+    ];
+    side_by_side(settings, |setting| {
+        let job = format!(
+            "--backend {setting} --fraction-train 0.2 --rounds 2 --fit-time 5s --parameter-bytes 20kB"
+        );
+        let default_ns = figure(&finished(&job), "/elapsed_ns");
+        let patient_ns = figure(&finished(&format!("{job} --election-timeout 30s-60s")), "/elapsed_ns");
+        assert!(2 * default_ns <= 3 * patient_ns, "{setting}: {default_ns} and {patient_ns} ns");
+    });
+}
+
+#[test]
+fn a_fixed_heartbeat_that_fills_the_link_is_refused_with_the_figures() {
+    let dir = tempfile::tempdir().unwrap();
+    let words = "simulate --backend raft --nodes 25 --link rate_mbit_per_s=0.2 --heartbeat 100ms";
+    let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+    let has_figures = printed.err.contains("needs 163 ms to send one to each of 24 followers");
+    assert!(printed.code == 2 && has_figures, "{}", printed.err);
+}
+
+#[test]
 fn endless_failovers_end_the_run_with_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let words = "simulate --seed 1 --backend raft --nodes 5 --fit-time 120s --link cellular --election-timeout 500-600ms";

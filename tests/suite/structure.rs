@@ -80,7 +80,7 @@ fn top_level_modules_have_no_import_cycles() {
     for (folder, name, used) in [
         ("schema/src", "plan", "fault"),
         ("controller/src", "run", "progress"),
-        ("node/src", "node", "control"),
+        ("node/src", "driver", "control"),
         ("report/src", "load", "study"),
         ("src", "cmd", "cli"),
         ("../daemon/src", "cluster", "jobs"),

@@ -81,13 +81,20 @@ impl Jobs {
         let timers = [&self.node.planes.learning, &self.node.planes.replication]
             .map(|plane| Timers::new(plane.clone()));
         loop {
-            let next = Instant::now() + SURVEY_INTERVAL;
+            let begun = Instant::now();
             let [learning, replication] =
                 timers.each_ref().map(|timers| timers.reply_timeout(SURVEY_INTERVAL));
             let survey = self.survey(learning.max(replication)).await;
             self.fitness.lock().record(survey);
-            sleep_until(next).await;
+            sleep_until(begun + if self.is_bystander() { 2 * SURVEY_INTERVAL } else { SURVEY_INTERVAL })
+                .await;
         }
+    }
+
+    /// Returns whether this host is a follower that reaches its leader and claims no lease, so that no job depends on it.
+    fn is_bystander(&self) -> bool {
+        let leader = self.store().aggregator().borrow().map(|epoch| epoch.node);
+        self.claims.is_empty() && leader.is_some_and(|leader| self.fitness.lock().reached(leader))
     }
 
     async fn keep_deciding(&self) -> Infallible {
@@ -161,17 +168,22 @@ impl Jobs {
         let is_well = |leader: &NodeId| self.fitness.lock().reached(*leader);
         let peers = leader.filter(is_well).map_or(peers, |leader| vec![leader]);
         let candidates = self.store().candidates();
+        let heartbeats = self.store().status().last_contact;
         let contact = async |peer| {
-            (peer, Contact { is_candidate: candidates.contains(&peer), ..self.contact(peer, timeout).await })
+            let has_answered = heartbeats.get(&peer).is_some_and(|at| at.elapsed() < SURVEY_INTERVAL / 2);
+            let contact = self.contact(peer, has_answered, timeout).await;
+            (peer, Contact { is_candidate: candidates.contains(&peer), ..contact })
         };
         let contacts = BTreeMap::from_iter(join_all(peers.into_iter().map(contact)).await);
         Survey { begun, timeout, quorum: self.quorum(), contacts }
     }
 
-    async fn contact(&self, peer: NodeId, within: Duration) -> Contact {
+    /// Asks `peer` for its condition. It is also pinged on the replication plane, unless it `has_answered` a heartbeat.
+    async fn contact(&self, peer: NodeId, has_answered: bool, within: Duration) -> Contact {
         let request = rpc::encode(REQUEST_TAG, &Request::Condition);
         let asked = self.node.planes.learning.request(peer, Class::LearningControl, request);
-        let (pinged, answer) = tokio::join!(timeout(within, self.node.ping(peer)), timeout(within, asked));
+        let ping = async { has_answered || self.node.ping(peer).await };
+        let (pinged, answer) = tokio::join!(timeout(within, ping), timeout(within, asked));
         let on_learning = matches!(answer, Ok(Ok(_) | Err(TransportError::Refused { .. })));
         let reply = answer.ok().and_then(|answer| rpc::decode(answer.ok()?).ok());
         let condition = reply.and_then(|reply| rpc::typed(reply).ok());

@@ -364,7 +364,12 @@ mod tests {
         let differences = |name, compression| {
             System::built_in(name)
                 .unwrap()
-                .differences(&CommonOptions { compression, adaptive: false, ..defaults })
+                .differences(&CommonOptions {
+                    compression,
+                    adaptive: false,
+                    adaptive_heartbeat: false,
+                    ..defaults
+                })
                 .join("; ")
         };
         assert_eq!(differences("daemon", Compression::On), "");

@@ -53,6 +53,7 @@ pub fn plan(nodes: u64) -> Plan {
             heartbeat_ns: 100_000_000,
             fast_failover: false,
             adaptive: false,
+            adaptive_heartbeat: false,
             autopilot: None,
             ignore_links: false,
         },

@@ -7,14 +7,14 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, Args, Command};
 use external::{External, System};
-use replication::Settings;
 use replication::backend::Backend;
 use replication::config::{Autopilot, COMMON_OPTIONS, Conditions, Delivery, Description};
+use replication::{NodeId, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::plan::{MAX_SIMULATED_NODES, WorkloadPlan, first_timeout_ns, mean_detection_ns};
 use schema::resources::Override;
-use schema::units::{NS_PER_MS, nanoseconds};
+use schema::units::{NS_PER_MS, exact_ms, nanoseconds, show_ns};
 use support::options::OptionValues;
 use workloads::federated::Policy;
 
@@ -23,6 +23,9 @@ use super::declared::{Given, OptionGroup, arguments};
 /// Default of `--survive`. It is the same for all backends, so that they are compared at equal fault
 /// tolerance.
 const DEFAULT_LOSSES: u64 = 1;
+
+/// The least that a heartbeat takes of the leader's link: its packet, and the acknowledgement of the answer.
+const HEARTBEAT_BYTES: u64 = 170;
 
 /// The value of `--backend`: the name of a backend or of a built-in external system, or `external:DIR`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +91,30 @@ impl TypedValueParser for BackendParser {
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
         self.0.possible_values()
     }
+}
+
+/// Refuses a fixed heartbeat that leaves the leader's link no room for anything else.
+fn check_heartbeats_fit(settings: &Settings, nodes: u64, link: &Link) -> Result<(), Usage> {
+    let common = &settings.common;
+    let Some(mbit_per_s) = link.uplink().rate_mbit_per_s else { return Ok(()) };
+    // Only the leader of a log sends heartbeats to every voter.
+    if common.adaptive_heartbeat || !settings.description().has_log {
+        return Ok(());
+    }
+
+    let members = Vec::from_iter((1..=nodes).map(NodeId));
+    let followers = settings.rules().electorate(&members).len().saturating_sub(1) as u64;
+    let sending_ns = ((followers * HEARTBEAT_BYTES * 8) as f64 * 1e3 / mbit_per_s) as u64;
+    if sending_ns < common.heartbeat_ns {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "at {mbit_per_s} Mbit/s, the leader needs {} to send one to each of {followers} followers, so nothing else gets through",
+        show_ns(sending_ns)
+    );
+    let remedy = "use longer timers, or leave them out so that they adapt";
+    Err(Usage::option("--heartbeat", exact_ms(common.heartbeat_ns), problem, remedy))
 }
 
 /// Describes the backend that a valid value of `--backend` selects.
@@ -193,6 +220,7 @@ impl BackendArgs {
         }
 
         self.check_survive(&settings, nodes)?;
+        check_heartbeats_fit(&settings, nodes, link)?;
         self.check_suitability(job.map(|job| job.policy))?;
         Ok(settings)
     }

@@ -8,6 +8,7 @@ use std::path::Path;
 use schema::experiment::{Cell, Options};
 use schema::plan::options::{Scope, scope_of};
 use schema::plan::{ON, Resolved};
+use schema::units::{Bare, parse_ns};
 use toml::Value;
 
 use super::options::validate;
@@ -15,8 +16,10 @@ use super::options::validate;
 const DETECTION: &str = "detection-time";
 const TIMEOUT: &str = "election-timeout";
 const ADAPTIVE: &str = "adaptive-timeout";
+const HEARTBEAT: &str = "heartbeat";
+const ADAPTIVE_HEARTBEAT: &str = "adaptive-heartbeat";
 /// Advantages that only some stores can have. If one lacks it, all go without.
-const LEVELLED: [&str; 3] = ["durability", "no-reuse", ADAPTIVE];
+const LEVELLED: [&str; 4] = ["durability", "no-reuse", ADAPTIVE, ADAPTIVE_HEARTBEAT];
 
 /// Adds the shared conditions to the options of `cells`, which are in the order of their points.
 pub(super) fn share(cells: &mut [Cell], folder: &Path) {
@@ -41,13 +44,13 @@ fn share_at_point(cells: &mut [Cell], backend: Option<&Value>, folder: &Path) {
     level(&mut shared, &compared);
 
     // A detection time changes the defaults of the other timers, so it goes first. It also turns adaptive timeouts
-    // off, for which there is no option.
+    // off, for which there is no option. A heartbeat does the same to adaptive heartbeats, so they go last.
     let needs_timeouts = valid
         .iter()
         .any(|(_, own)| [DETECTION, ADAPTIVE].iter().any(|option| own.get(option) != shared.get(option)));
     let mut conditions = Vec::from_iter(&shared.options);
     conditions.retain(|(option, _)| scope_of(option) == Scope::Shared && !common.contains_key(*option));
-    conditions.sort_by_key(|(option, _)| *option != DETECTION);
+    conditions.sort_by_key(|(option, _)| (*option != DETECTION, *option == ADAPTIVE_HEARTBEAT));
 
     for (cell, mut own) in valid {
         let written = cell.options.clone();
@@ -77,6 +80,15 @@ fn level(shared: &mut Resolved, stores: &[(&Options, &Resolved)]) {
             shared.options.extend(limited.get(option).map(|value| (option.into(), value.into())));
         }
     }
+
+    // Some failure detectors need more heartbeats than others, but all can take more.
+    let detecting = stores.iter().filter(|(_, own)| own.get(DETECTION) != Some("never"));
+    let unchosen =
+        detecting.filter(|(written, _)| !has_chosen(written, HEARTBEAT) && !has_chosen(written, DETECTION));
+    let heartbeats = unchosen.filter_map(|(_, own)| own.get(HEARTBEAT)).chain(shared.get(HEARTBEAT));
+    if let Some(shortest) = heartbeats.min_by_key(|heartbeat| parse_ns(heartbeat, Bare::Milliseconds).ok()) {
+        shared.options.insert(HEARTBEAT.into(), shortest.into());
+    }
 }
 
 /// Sets `option` in a store's `options` and resolves them again, unless the store refuses or ignores that `value`.
@@ -101,8 +113,10 @@ fn common_options(cells: &[Cell]) -> Options {
     common
 }
 
-/// A timeout of a store's own also decides its detection time, and that it does not adapt.
+/// A timer of a store's own also decides that it does not adapt, and a timeout decides the detection time.
 fn has_chosen(options: &Options, option: &str) -> bool {
     let has_timeout = options.contains_key(TIMEOUT) || options.contains_key(DETECTION);
-    options.contains_key(option) || has_timeout && [DETECTION, ADAPTIVE].contains(&option)
+    options.contains_key(option)
+        || has_timeout && [DETECTION, ADAPTIVE].contains(&option)
+        || options.contains_key(HEARTBEAT) && option == ADAPTIVE_HEARTBEAT
 }

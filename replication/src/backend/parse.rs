@@ -108,9 +108,12 @@ fn common_options(
     let timeout = COMMON_OPTIONS.apply(defaults, given)?.election_timeout;
     defaults.heartbeat_ns = CommonOptions::default_heartbeat_ns(backend, conditions, timeout.lo_ns());
     defaults.adaptive = !given.contains("election-timeout");
+    defaults.adaptive_heartbeat = !given.contains("heartbeat");
     if defaults.autopilot.is_some() || given.contains("voter-grace") {
         defaults.autopilot = Some(Autopilot::of(backend, timeout.hi_ns(), conditions.losses));
     }
 
-    COMMON_OPTIONS.apply(defaults, given)
+    let mut common = COMMON_OPTIONS.apply(defaults, given)?;
+    common.adaptive_heartbeat &= common.adaptive;
+    Ok(common)
 }

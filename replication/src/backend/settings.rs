@@ -83,10 +83,11 @@ impl Settings {
         self
     }
 
-    /// Sets the interval between heartbeats, or between gossip rounds.
+    /// Sets the interval between heartbeats, or between gossip rounds. It then stays fixed.
     #[must_use]
     pub fn with_heartbeat_ms(mut self, heartbeat_ms: u64) -> Self {
         self.common.heartbeat_ns = heartbeat_ms.saturating_mul(NS_PER_MS);
+        self.common.adaptive_heartbeat = false;
         self
     }
 

@@ -722,3 +722,20 @@ impl Blobs {
         self.0.storage.as_ref().is_some_and(Storage::is_full)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn only_a_simulation_blocks_the_thread_of_its_runtime() {
+        let blobs = Blobs::default();
+        let worker = || blobs.offload(true, || thread::current().id());
+        assert_ne!(worker().await, thread::current().id());
+
+        blobs.simulate();
+        assert_eq!(worker().await, thread::current().id());
+    }
+}

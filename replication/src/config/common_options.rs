@@ -1,5 +1,7 @@
 //! The settings that all backends share. Each is declared once, with its default, its option and its help.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use support::duration::{NS_PER_MS, exact_ms};
 use support::options::{Milliseconds, Optional, Plain, Syntax, Word};
@@ -32,15 +34,21 @@ support::declare_options! {
 
         pub heartbeat_ns: u64 = 100 * NS_PER_MS => {
             "heartbeat", Syntax::Value("DURATION"), Milliseconds,
-            "Time between heartbeats or gossip rounds, in ms unless a unit is given [default: a tenth \
-             of the shortest election timeout, a quarter with gossip, at most 2s; longer with a slow \
-             --link]"
+            "Time between heartbeats or gossip rounds, in ms unless a unit is given [default: 2/5 of the \
+             shortest election timeout, 1/4 with chitchat, at most 2s]"
         }
 
         pub adaptive: bool = true => {
             "adaptive-timeout", Syntax::Switch, Plain,
             "Lengthen the election timeout on slow links and after false suspicions [default: on, \
              except with --election-timeout and in `election`]"
+        }
+
+        /// Has no effect without [`adaptive`](Self::adaptive).
+        #[serde(default)]
+        pub adaptive_heartbeat: bool = true => {
+            "adaptive-heartbeat", Syntax::Switch, Plain,
+            "Slow heartbeats as the network fills [default: on, except with fixed timers]"
         }
 
         pub fast_failover: bool = false => {
@@ -114,8 +122,11 @@ support::declare_options! {
 /// Cluster size above which [`CommonOptions::of`] scales up the timers.
 const USUAL_NODES: u64 = 100;
 
-/// Upper bound of a heartbeat interval that is derived from the election timeout. Protocols also retry requests at
-/// this interval, so a longer one would slow them down for a negligible saving.
+/// A failed request is retried at least this often within the shortest election timeout.
+const RETRIES_PER_TIMEOUT: u64 = 10;
+
+/// Upper bound of a heartbeat interval that is derived from the election timeout. Gossip also repairs its state at
+/// this interval, so a longer one would slow it down for a negligible saving.
 const MAX_DERIVED_HEARTBEAT_MS: u64 = 2000;
 
 impl CommonOptions {
@@ -148,8 +159,8 @@ impl CommonOptions {
 
     /// Returns the heartbeat interval that goes with an election timeout whose lower bound is `timeout_ns`.
     ///
-    /// It is a fixed share of the timeout, for most backends a tenth, as in etcd. A slow link lengthens it, but never
-    /// to half of the timeout.
+    /// It is a [fixed share](Description::heartbeat_ns) of the timeout. A slow link lengthens it, but never to half
+    /// of the timeout.
     #[must_use]
     pub(crate) fn default_heartbeat_ns(
         backend: &Description,
@@ -199,6 +210,12 @@ impl CommonOptions {
     /// Returns the heartbeat interval, in whole milliseconds.
     pub fn heartbeat_ms(&self) -> u64 {
         self.heartbeat_ns / NS_PER_MS
+    }
+
+    /// Returns the pause before a failed request is sent again, while the network is not crowded.
+    pub fn retry_pause(&self) -> Duration {
+        let share_ms = self.election_timeout.from_ms / RETRIES_PER_TIMEOUT;
+        Duration::from_millis(share_ms.min(self.heartbeat_ms()).max(1))
     }
 
     /// Formats the election timeout and the heartbeat interval for display.

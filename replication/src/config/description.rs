@@ -22,7 +22,8 @@ pub struct Description {
     /// that write checkpoints default to [`Payload::Digest`] instead. A backend whose default is `Digest` does not
     /// support `Inline`.
     pub payload: Payload,
-    /// The default heartbeat interval per second of the shortest election timeout, in nanoseconds.
+    /// The default heartbeat interval per second of the shortest election timeout, in nanoseconds. Unless a backend
+    /// says otherwise, it is a tenth, as in etcd.
     pub heartbeat_ns: u64,
     /// Whether a new aggregator is elected when the current one fails.
     pub elects: bool,
@@ -57,6 +58,10 @@ pub struct Description {
 }
 
 impl Description {
+    /// The [`heartbeat_ns`](Self::heartbeat_ns) of a protocol that needs only two heartbeats per timeout. The transport
+    /// resends a lost packet within a round trip, so more of them would add traffic but no evidence.
+    pub const SPARSE_HEARTBEAT_NS: u64 = 400 * NS_PER_MS;
+
     /// Describes a protocol with failover and fixed members, no log and no options. Override other properties
     /// with struct update syntax.
     #[must_use]

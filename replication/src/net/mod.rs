@@ -1,5 +1,6 @@
 //! The network: the [`transport`] between nodes, the encoding of messages, and their timeouts.
 
+mod pace;
 pub(crate) mod timers;
 pub mod wire;
 

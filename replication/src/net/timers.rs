@@ -4,6 +4,8 @@
 //! The election timeout also learns from false suspicions, like the eventually perfect failure detector of Chandra
 //! and Toueg (1996). Unlike theirs, it is bounded and decays, so that one outage does not slow all later failovers.
 //!
+//! Heartbeats [slow down](super::pace) as the network fills, and the election timeout grows by the same factor.
+//!
 //! Progress is observed per connection, not per message. A transfer that is queued behind another one
 //! therefore keeps waiting. This is intended: resending it would not make it faster.
 
@@ -15,7 +17,9 @@ use parking_lot::Mutex;
 use support::NodeId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
-use transport::Transport;
+use transport::{Class, Frame, Transport, TransportError};
+
+use super::pace::Pace;
 
 /// Every timeout lasts at least this many round trips. Five round trips leave a margin for an election, which
 /// needs three: pre-vote, vote and first heartbeat.
@@ -85,6 +89,8 @@ pub struct Timers {
     /// Whether the election timeout grows with round-trip times and outages; see
     /// [`CommonOptions::adaptive`](crate::config::CommonOptions::adaptive).
     adaptive: bool,
+    /// `None` if the heartbeat interval is fixed.
+    pace: Option<Arc<Mutex<Pace>>>,
     round_trips: Arc<Mutex<RoundTrips>>,
     outages: Arc<Outages>,
     remote_progress: Arc<AtomicU64>,
@@ -94,22 +100,66 @@ impl Timers {
     /// Creates the timeouts for requests over `transport`.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>) -> Self {
-        Self::of_store(transport, None, true)
-    }
-
-    pub(crate) fn of_store(
-        transport: Arc<dyn Transport>,
-        carrier: Option<Arc<dyn Transport>>,
-        adaptive: bool,
-    ) -> Self {
         Self {
             transport,
-            carrier,
-            adaptive,
+            carrier: None,
+            adaptive: true,
+            pace: None,
             round_trips: Arc::default(),
             outages: Arc::default(),
             remote_progress: Arc::default(),
         }
+    }
+
+    /// `paced_heartbeat` is the configured interval, if it may be stretched.
+    pub(crate) fn of_store(
+        transport: Arc<dyn Transport>,
+        carrier: Option<Arc<dyn Transport>>,
+        adaptive: bool,
+        paced_heartbeat: Option<Duration>,
+    ) -> Self {
+        let pace = paced_heartbeat.map(|interval| Arc::new(Mutex::new(Pace::new(interval))));
+        Self { carrier, adaptive, pace, ..Self::new(transport) }
+    }
+
+    /// Sends a heartbeat, or another small request that is answered at once, and notes how long the answer takes.
+    ///
+    /// # Errors
+    /// As [`Transport::request`].
+    pub async fn send_timed(
+        &self,
+        peer: NodeId,
+        class: Class,
+        frame: Frame,
+    ) -> Result<Frame, TransportError> {
+        let begun = Instant::now();
+        let answer = self.transport.request(peer, class, frame).await?;
+        if let Some(pace) = &self.pace {
+            let now = Instant::now();
+            pace.lock().record(peer, now - begun, || self.round_trip(peer), now);
+        }
+        Ok(answer)
+    }
+
+    /// Adapts the [`stretch`](Self::stretch) to the answers to [recent heartbeats](Self::send_timed). A node that
+    /// sends heartbeats calls this once per interval.
+    pub fn adapt_pace(&self) {
+        if let Some(pace) = &self.pace {
+            let peers = self.transport.connected().borrow().len();
+            pace.lock().adapt(peers + 1, Instant::now());
+        }
+    }
+
+    /// Adopts the heartbeat `interval` that the leader has announced.
+    pub fn follow_pace(&self, interval: Duration) {
+        if let Some(pace) = &self.pace {
+            pace.lock().set(interval);
+        }
+    }
+
+    /// Returns the factor (at least 1) by which a crowded network has lengthened the heartbeat interval.
+    pub fn stretch(&self) -> f64 {
+        self.pace.as_ref().map_or(1.0, |pace| pace.lock().stretch())
     }
 
     /// Returns a timeout of [`ROUND_TRIPS_PER_TIMEOUT`] round trips. `choose` picks the round-trip time from
@@ -148,7 +198,7 @@ impl Timers {
     }
 
     /// Returns the factor (at least 1) by which to lengthen the timeout `configured`, so that it covers five round
-    /// trips.
+    /// trips, and as many heartbeats as it was configured to.
     ///
     /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
     /// distant follower does not delay every failover.
@@ -161,7 +211,7 @@ impl Timers {
             let leader = sorted.iter().find(|(node, _)| Some(*node) == leader);
             quorum.into_iter().chain(leader).map(|(_, time)| *time).max()
         });
-        needed.div_duration_f64(configured).max(1.0)
+        needed.div_duration_f64(configured).max(self.stretch())
     }
 
     /// Reports that this node suspects `leader`, or supports a node that does, after `silence` without contact. The
@@ -195,10 +245,11 @@ impl Timers {
     }
 
     /// Returns the timeout for a reply: `least`, or five round trips to the most distant peer if that is
-    /// longer.
+    /// longer. What a crowded network adds to the heartbeat interval counts as such a round trip.
     #[must_use]
     pub fn reply_timeout(&self, least: Duration) -> Duration {
-        least.max(self.allowance(|sorted| sorted.last().map(|(_, time)| *time)))
+        let excess = self.pace.as_ref().map(|pace| pace.lock().excess());
+        least.max(self.allowance(|sorted| sorted.last().map(|(_, time)| *time).max(excess)))
     }
 
     /// Awaits the reply to a small message.

@@ -194,7 +194,7 @@ impl QuicNetwork {
             quiet_keep_alive: Some(timeouts.quiet_keep_alive).filter(|quiet| *quiet > timeouts.keep_alive),
             control_idle_timeout: timeouts.idle_timeout,
             bulk_unused_after: self.bulk_unused_after,
-            probe_after: Duration::from_nanos(store.settings.common.heartbeat_ns),
+            probe_after: store.settings.common.retry_pause(),
             handshake_timeout: HANDSHAKE_TIMEOUT.max(TIMEOUT_PER_NODE * nodes),
             seed,
             corruption: corruption.clone(),

@@ -150,10 +150,23 @@ impl Context {
         ChaCha8Rng::seed_from_u64(self.seed())
     }
 
-    /// Returns the heartbeat interval.
+    /// Returns the configured heartbeat interval.
     #[must_use]
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.config.heartbeat_ms())
+    }
+
+    /// Returns the heartbeat interval, [stretched](Timers::stretch) while the network is crowded. A protocol that uses
+    /// it must also [scale its timeout](Timers::election_scale).
+    #[must_use]
+    pub fn paced_heartbeat(&self) -> Duration {
+        self.heartbeat().mul_f64(self.timers.stretch())
+    }
+
+    /// Returns the pause before a failed request is sent again.
+    #[must_use]
+    pub fn retry_pause(&self) -> Duration {
+        self.config.retry_pause().mul_f64(self.timers.stretch())
     }
 
     /// Returns how long a voter may be silent before a change of the voters no longer counts on it.
@@ -365,7 +378,7 @@ impl Context {
             if answer.is_ok() || Instant::now() >= deadline || self.is_closed() {
                 return answer;
             }
-            tokio::time::sleep(self.heartbeat()).await;
+            tokio::time::sleep(self.retry_pause()).await;
         }
     }
 

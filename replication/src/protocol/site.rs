@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use storage::{Storage, StorageError};
 use support::NodeId;
@@ -76,6 +77,12 @@ impl Site {
         }
     }
 
+    pub(crate) fn timers(&self, options: &CommonOptions) -> Timers {
+        let is_paced = options.adaptive && options.adaptive_heartbeat;
+        let heartbeat = is_paced.then(|| Duration::from_nanos(options.heartbeat_ns));
+        Timers::of_store(self.transport.clone(), self.carrier.clone(), options.adaptive, heartbeat)
+    }
+
     /// Opens the chunk store, and prepares for transfers on the replication plane.
     pub(crate) fn transfers(
         &self,
@@ -84,7 +91,7 @@ impl Site {
     ) -> Result<Transfers, StorageError> {
         Ok(Transfers::open(Setup {
             transport: self.transport.clone(),
-            timers: Timers::of_store(self.transport.clone(), self.carrier.clone(), options.adaptive),
+            timers: self.timers(options),
             blobs: self.open_blobs()?,
             observer: self.observer.clone(),
             exchange: options.exchange,

@@ -296,7 +296,7 @@ impl StoreInner {
             };
             match reason {
                 Some(reason) if Instant::now() >= deadline => return Err(StoreError::Unavailable { reason }),
-                _ => tokio::time::sleep(self.context.heartbeat()).await,
+                _ => tokio::time::sleep(self.context.retry_pause()).await,
             }
         }
     }
@@ -325,7 +325,7 @@ impl StoreInner {
                 self.replicator.announce_departure(node).await;
                 return Ok(());
             }
-            tokio::time::sleep(self.context.heartbeat()).await;
+            tokio::time::sleep(self.context.retry_pause()).await;
         }
         Err(StoreError::unavailable("too few of the remaining voters have all retained checkpoints yet"))
     }

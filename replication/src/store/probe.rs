@@ -97,7 +97,7 @@ impl Prober {
                 }
                 suspicion = timers.next_suspicion() => Some(suspicion),
                 () = sleep_until(next_probe), if is_lengthened => {
-                    next_probe = Instant::now() + self.timeout;
+                    next_probe = Instant::now() + self.timeout.mul_f64(timers.stretch());
                     watched = self.watched(watched);
                     watched.map(|node| (node, Duration::ZERO))
                 }
@@ -129,7 +129,7 @@ impl Prober {
             loop {
                 match transport.request(node, Class::Heartbeat, probe.clone()).await {
                     Ok(answer) => return answer,
-                    Err(_) => sleep(self.context.heartbeat()).await,
+                    Err(_) => sleep(self.context.retry_pause()).await,
                 }
             }
         };

@@ -13,6 +13,7 @@ fn plan(options: impl Into<replication::backend::AnyOptions>) -> Settings {
         options: options.into(),
         common: CommonOptions {
             adaptive: false,
+            adaptive_heartbeat: false,
             payload: Payload::Inline,
             delivery: replication::config::Delivery::Relay,
             fan_out: None,

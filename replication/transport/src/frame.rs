@@ -73,7 +73,7 @@ impl Frame {
 pub const MAGIC: [u8; 2] = [0xC7, 0x1E];
 
 /// Version of this wire format. Nodes compare it in the greeting of a connection, and refuse any other.
-pub const VERSION: u8 = 13;
+pub const VERSION: u8 = 14;
 
 /// Size of the fixed header that precedes a frame's head and body.
 pub const HEADER_BYTES: usize = 22;

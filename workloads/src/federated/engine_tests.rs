@@ -1,12 +1,12 @@
 //! Tests that every engine must pass, and a comparison of the engines.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::super::config::Training;
 use super::super::data::{Examples, Split};
 use super::super::model::{self, PARAMETERS};
 use super::super::source::Source;
-use super::super::train::{BatchOrder, Cancel};
+use super::super::train::{BatchOrder, Cancel, run_fit};
 use super::*;
 
 const TRAINING: Training = Training { local_epochs: 1, batch_size: 32, lr: 0.001, momentum: 0.9 };
@@ -71,6 +71,24 @@ fn training_is_deterministic() {
 #[test]
 fn cancelling_stops_within_a_batch() {
     let train = examples(Split::Train, 0..200);
+    let cancel = Cancel::new();
+    let mut batches = 0;
+
+    let result = run_fit(&train, &order(&train, 1, &TRAINING), &cancel, |_| {
+        batches += 1;
+        if batches == 2 {
+            cancel.cancel();
+        }
+        Ok(1.0)
+    });
+
+    assert!(matches!(result, Err(EngineError::Cancelled)));
+    assert_eq!(batches, 2);
+}
+
+#[test]
+fn cancelling_stops_every_engine() {
+    let train = examples(Split::Train, 0..200);
     let endless = Training { local_epochs: u32::MAX, ..TRAINING };
     let order = order(&train, 1, &endless);
     for mut engine in engines() {
@@ -79,13 +97,10 @@ fn cancelling_stops_within_a_batch() {
         let canceller = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(100));
             remote.cancel();
-            Instant::now()
         });
         let result = engine.fit(&model::initial(1), &train, &order, endless, &cancel);
-        let stopped = Instant::now();
+        canceller.join().unwrap();
         assert!(matches!(result, Err(EngineError::Cancelled)));
-        // Cancellation takes at most one batch, a few milliseconds. The 2 s limit allows for a busy machine.
-        assert!(stopped.duration_since(canceller.join().unwrap()) < Duration::from_secs(2));
         assert!(matches!(engine.evaluate(&model::initial(1), &train, &cancel), Err(EngineError::Cancelled)));
     }
 }

@@ -322,6 +322,7 @@ async fn run(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
         resumed_from: None,
         rounds_before: 0,
         dataset: None,
+        clients: None,
         trial: Trial {
             plan,
             durability: Durability::Memory,

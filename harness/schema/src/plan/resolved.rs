@@ -127,7 +127,7 @@ fn arguments(trial: &Trial) -> Vec<(&'static str, String)> {
     all.push(("detection-time", Some(detection)));
 
     if backend.is_external {
-        all.retain(|(name, _)| *name != "adaptive-timeout");
+        all.retain(|(name, _)| !name.starts_with("adaptive-"));
     }
     let sends_model = backend.is_external || backend.elects && plan.backend.common.payload == Payload::Inline;
     if sends_model && matches!(&plan.workload, WorkloadPlan::Federated(job) if job.reuse) {

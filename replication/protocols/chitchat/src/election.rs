@@ -16,7 +16,7 @@ const HEARTBEATS_PER_TURN: u32 = 3;
 impl Node {
     /// Returns whether the leader has been missing for so long that it is the turn of `candidate`.
     pub(crate) fn is_turn_of(&self, candidate: NodeId) -> bool {
-        let turn = self.context.timers.reply_timeout(self.context.heartbeat() * HEARTBEATS_PER_TURN);
+        let turn = self.context.timers.reply_timeout(self.context.paced_heartbeat() * HEARTBEATS_PER_TURN);
         let state = self.state();
         let rank = state.live.range(..candidate).count() + usize::from(self.context.local() < candidate);
         state.vacant_since.is_some_and(|since| since.elapsed() >= turn * rank as u32)
@@ -77,7 +77,7 @@ impl Node {
                     return ended;
                 }
             }
-            self.unless(|state| state.promised != ended, sleep(self.context.heartbeat())).await;
+            self.unless(|state| state.promised != ended, sleep(self.context.paced_heartbeat())).await;
         }
     }
 

@@ -241,7 +241,7 @@ impl handover::Backend for Node {
                 {
                     return outcome;
                 }
-                sleep(self.context.heartbeat()).await;
+                sleep(self.context.paced_heartbeat()).await;
             }
         };
         let ((), mut replicas) = tokio::try_join!(async { Ok(self.archive.flush().await?) }, replicating)?;

@@ -1,7 +1,8 @@
 //! Carries chitchat's datagrams over the store's authenticated transport.
 //!
 //! A handshake is a SYN, a SYN-ACK and an ACK. The first two travel as a request and its response. Like UDP, the
-//! socket drops what it cannot deliver.
+//! socket drops what it cannot deliver. The library's interval is fixed, so on a crowded network the socket also drops
+//! whole rounds of gossip.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,6 +15,7 @@ use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use replication::prelude::*;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 
 /// The tag of the library's messages.
 pub(crate) const TAG: u8 = 48;
@@ -71,8 +73,15 @@ impl Inbox {
 pub(crate) fn open(context: Context, timeout: Duration) -> (Inbox, impl Transport) {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let inbox = Inbox(sender.clone());
-    let socket =
-        StoreSocket { context, timeout, sender, receiver, response: None, requests: BTreeMap::new() };
+    let socket = StoreSocket {
+        context,
+        timeout,
+        sender,
+        receiver,
+        response: None,
+        requests: BTreeMap::new(),
+        round: None,
+    };
     (inbox, SingleSocket(Mutex::new(Some(socket))))
 }
 
@@ -93,6 +102,25 @@ struct StoreSocket {
     /// Takes the response to the last message. The library sends it before it receives again.
     response: Option<oneshot::Sender<Frame>>,
     requests: BTreeMap<NodeId, Arc<Semaphore>>,
+    /// When the last round of gossip began that was not dropped.
+    round: Option<Instant>,
+}
+
+impl StoreSocket {
+    /// Returns whether a handshake may begin now, and starts a round if one is due.
+    fn keeps_pace(&mut self) -> bool {
+        // The library begins all handshakes of a round at once, so half an interval tells its rounds apart.
+        let half = self.context.heartbeat() / 2;
+        match self.round.map(|round| round.elapsed()) {
+            Some(age) if age < half => true,
+            Some(age) if age + half < self.context.paced_heartbeat() => false,
+            _ => {
+                self.round = Some(Instant::now());
+                self.context.timers.adapt_pace();
+                true
+            }
+        }
+    }
 }
 
 #[async_trait]
@@ -107,7 +135,8 @@ impl Socket for StoreSocket {
             // An empty ACK says nothing, and a request costs far more than the datagram would.
             ChitchatMessage::Ack { delta } if *delta == Default::default() => return Ok(()),
             ChitchatMessage::Ack { .. } => Class::Digest,
-            _ => Class::Heartbeat,
+            _ if self.keeps_pace() => Class::Heartbeat,
+            _ => return Ok(()),
         };
         let peer = node_at(to);
         let requests =
@@ -120,7 +149,7 @@ impl Socket for StoreSocket {
         let sender = self.sender.clone();
         self.context.spawn(async move {
             let response =
-                context.timers.reply(timeout, context.transport.request(peer, class, request)).await;
+                context.timers.reply(timeout, context.timers.send_timed(peer, class, request)).await;
             drop(permit);
             if let Ok(Ok(response)) = response
                 && let Ok(message) = decode(&response)

@@ -104,7 +104,13 @@ pub(crate) async fn run(node: Arc<Node>, handle: ChitchatHandle) {
     let mut rng = context.rng();
     let mut ticks = interval(context.heartbeat());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut view = View { node: node.clone(), pointers: Vec::new(), followed: None, missing_since: None };
+    let mut view = View {
+        node: node.clone(),
+        last_live: BTreeMap::new(),
+        pointers: Vec::new(),
+        followed: None,
+        missing_since: None,
+    };
     let mut announced = None;
 
     loop {
@@ -148,6 +154,8 @@ fn strangers(context: &Context, library: &Chitchat) -> Vec<NodeId> {
 
 struct View {
     node: Arc<Node>,
+    /// When the library last considered each node alive.
+    last_live: BTreeMap<NodeId, Instant>,
     /// The checkpoint under each numbered key of this node.
     pointers: Vec<Option<CheckpointId>>,
     /// The epoch whose pointers were last read, and the version of its leader's keys.
@@ -183,13 +191,19 @@ impl View {
         keys.set(CLAIM_KEY, encode(&claim));
     }
 
-    fn read_members(&self, library: &Chitchat) {
+    fn read_members(&mut self, library: &Chitchat) {
         let mut state = self.node.state();
         for (id, keys) in library.node_states() {
             state.known.insert(node_of(id));
             state.left.extend(keys.get(LEFT_KEY).and_then(decode::<Vec<NodeId>>).unwrap_or_default());
         }
-        state.live = library.live_nodes().map(node_of).filter(|node| !state.left.contains(node)).collect();
+
+        // The library's timeout is fixed, so what a slower pace adds to it is waited out here.
+        let now = Instant::now();
+        let grace = self.node.timeout.mul_f64(self.node.context.timers.stretch() - 1.0);
+        self.last_live.retain(|_, at| now - *at < grace);
+        self.last_live.extend(library.live_nodes().map(|id| (node_of(id), now)));
+        state.live = self.last_live.keys().copied().filter(|node| !state.left.contains(node)).collect();
         state.live.remove(&self.node.context.local());
     }
 

@@ -154,7 +154,7 @@ impl GossipProtocol {
                 StoreError::Missing { digest: wanted.digest }
             });
         }
-        tokio::time::sleep(self.core.config.interval()).await;
+        tokio::time::sleep(self.core.context.retry_pause()).await;
         Ok(())
     }
 
@@ -235,7 +235,7 @@ impl GossipProtocol {
             if let Some(error) = error.filter(|error| !(lives && breaks(error))) {
                 return error;
             }
-            tokio::time::sleep(self.core.config.interval() / 2).await;
+            tokio::time::sleep(self.core.context.retry_pause() / 2).await;
         }
     }
 }

@@ -242,7 +242,7 @@ impl Core {
             }
 
             self.fetch_missing();
-            tokio::time::sleep(self.config.interval()).await;
+            tokio::time::sleep(self.context.retry_pause()).await;
         }
         Commit::UnderWay
     }
@@ -377,6 +377,6 @@ pub(super) async fn run(core: Arc<Core>) {
     loop {
         let (epoch, left) = core.changes.until(|| core.state().unconfirmed(core.local)).await;
         core.send_members(epoch, left, false).await;
-        tokio::time::sleep(core.config.interval()).await;
+        tokio::time::sleep(core.context.retry_pause()).await;
     }
 }

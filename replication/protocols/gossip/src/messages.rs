@@ -33,6 +33,8 @@ pub(super) struct Ack {
     pub(super) state: Option<Fingerprint>,
     /// The responding node's table of suspicions, if its fingerprint differs from the one in the ping.
     pub(super) incarnations: Option<Incarnations>,
+    /// The time between the responder's probes.
+    pub(super) interval_ms: u64,
 }
 
 /// What a node has, so that a peer can send it the rest.

@@ -4,7 +4,9 @@
 //! alternates between a random peer and the live node with the next higher id. Probing the next id ensures
 //! that every node is probed regularly, which bounds the time until a crash is noticed. If the target does
 //! not answer, the node asks other peers to ping it (an indirect probe). If they fail too, it suspects the
-//! target and notifies all peers; see [`super::detector`].
+//! target and notifies all peers; see [`super::detector`]. A crowded network causes false suspicions, and
+//! broadcasts would crowd it further. There, only a suspicion of the aggregator is broadcast, and the regular probes
+//! carry the others.
 //!
 //! Because of indirect probes, an aggregator counts as alive even if it reaches too few nodes directly to
 //! complete a write. So an aggregator resigns while it cannot reach a majority directly, like Raft's
@@ -51,23 +53,28 @@ pub(super) async fn run(core: Arc<Core>) {
     let mut successor_is_next = true;
     loop {
         let now = Instant::now();
+        if now >= next_probe {
+            core.context.timers.adapt_pace();
+        }
+        let interval = core.context.paced_heartbeat();
         core.update_health();
+
         if now >= next_probe {
             let (targets, jitter) = {
                 let state = &mut *core.state();
-                let had_news = state.news_at.is_some_and(|at| now < at + core.config.interval() * 2);
+                let had_news = state.news_at.is_some_and(|at| now < at + interval * 2);
                 let count = if had_news { core.fan_out() } else { 1 };
                 let mut targets = state.probe_targets(core.local, count, successor_is_next);
-                targets.retain(|target| state.take_probe(*target, now, core.config.interval()));
+                targets.retain(|target| state.take_probe(*target, now, interval));
                 (targets, state.rng.random_range(0.9..1.1))
             };
             targets.into_iter().for_each(|peer| core.probe(peer, StateSync::IfDifferent));
             core.fetch_missing();
-            next_probe = now + core.config.interval().mul_f64(jitter);
+            next_probe = now + interval.mul_f64(jitter);
             successor_is_next = !successor_is_next;
         }
 
-        if core.state().take_broadcast(now, core.config.interval()) {
+        if core.state().take_broadcast(now, interval) {
             core.probe_all();
         }
 
@@ -177,6 +184,10 @@ impl State {
         due
     }
 
+    fn is_led_by(&self, node: NodeId) -> bool {
+        self.election.current().is_some_and(|epoch| epoch.node == node)
+    }
+
     fn has_answered(&self, peer: NodeId, since: Instant) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.answered_at >= Some(since))
     }
@@ -196,6 +207,10 @@ impl Core {
         if self.may_probe() {
             self.spawn(self.clone().run_probe(peer, exchange));
         }
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.context.timers.stretch() > 1.0
     }
 
     fn probe_all(self: &Arc<Self>) {
@@ -301,7 +316,7 @@ impl Core {
             && state.suspicions.suspect(peer, now)
         {
             tracing::debug!(node = %self.local, %peer, waited = ?now - probed_at, "suspected");
-            state.must_broadcast = true;
+            state.must_broadcast |= state.is_led_by(peer) || !self.is_crowded();
             state.suspicions_changed_at = Some(now);
             self.suspicions_changed.notify_one();
         }
@@ -334,11 +349,16 @@ impl Core {
             Ping { state: state.fingerprint(), suspicions: state.suspicions.fingerprint(), incarnations }
         };
         let frame = Frame::new(tag::PING, wire::encode(&ping));
-        let response = self.context.transport.request(peer, Class::Heartbeat, frame).await.ok()?;
+        let response = self.context.timers.send_timed(peer, Class::Heartbeat, frame).await.ok()?;
         let ack: Ack = wire::decode(&response.head).ok()?;
         if let Some(peer) = self.state().peers.get_mut(&peer) {
             peer.answered_at = Some(Instant::now());
             peer.missed_probe = false;
+        }
+        // Only the aggregator may notice that its link is crowded, but it is the others who would replace it.
+        let announced = Duration::from_millis(ack.interval_ms);
+        if self.state().is_led_by(peer) && announced > self.context.paced_heartbeat() {
+            self.context.timers.follow_pace(announced);
         }
         if let Some(incarnations) = &ack.incarnations {
             self.merge(incarnations);
@@ -351,7 +371,7 @@ impl Core {
         let merged = {
             let state = &mut *self.state();
             let now = Instant::now();
-            let merged = state.suspicions.merge(incarnations, now);
+            let mut merged = state.suspicions.merge(incarnations, now);
             if merged.changed {
                 state.suspicions_changed_at = Some(now);
                 state.news_at = Some(now);
@@ -360,6 +380,7 @@ impl Core {
                 state.must_broadcast |= merged.refuted && state.election.is_aggregator();
                 self.suspicions_changed.notify_one();
             }
+            merged.suspected.retain(|peer| state.is_led_by(*peer) || !self.is_crowded());
             merged
         };
         // Probe the newly suspected peers. A peer that is alive refutes the suspicion in its answer.
@@ -374,6 +395,7 @@ impl Core {
         Ack {
             state: (ping.state != fingerprint).then_some(fingerprint),
             incarnations: (ping.suspicions != suspicions.fingerprint()).then(|| suspicions.table()),
+            interval_ms: self.context.paced_heartbeat().as_millis() as u64,
         }
     }
 

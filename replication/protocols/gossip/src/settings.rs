@@ -66,7 +66,7 @@ impl Options for Gossip {
     const DESCRIPTION: Description = Description {
         flags: &[Flag::WRITE_QUORUM],
         position: 4,
-        heartbeat_ns: 250_000_000,
+        heartbeat_ns: Description::SPARSE_HEARTBEAT_NS,
         ranks_nodes: true,
         demotes_voters: true,
         changes_members: true,

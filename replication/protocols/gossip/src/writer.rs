@@ -146,7 +146,7 @@ impl Core {
             }
 
             let enough = self.changes.until(|| self.receipt(id, digest));
-            if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
+            if let Ok(receipt) = tokio::time::timeout(self.context.paced_heartbeat(), enough).await {
                 return Ok(receipt);
             }
         }
@@ -171,7 +171,9 @@ impl Core {
         let response = loop {
             match self.context.transport.request(epoch.node, Class::Digest, frame.clone()).await {
                 Ok(response) => break wire::decode::<RumourResponse>(&response.head),
-                Err(error) if Self::not_delivered(&error) => tokio::time::sleep(self.config.interval()).await,
+                Err(error) if Self::not_delivered(&error) => {
+                    tokio::time::sleep(self.context.retry_pause()).await
+                }
                 Err(error) => return Err(StoreError::Unavailable { reason: error.to_string() }),
             }
         };

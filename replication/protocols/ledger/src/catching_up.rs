@@ -29,7 +29,7 @@ pub(super) async fn run(node: Arc<Node>, caught: mpsc::Sender<Caught>) {
         }
         // Wait one heartbeat interval before fetching, because this node is usually about to decide the block
         // itself.
-        tokio::time::sleep(node.context.heartbeat()).await;
+        tokio::time::sleep(node.context.retry_pause()).await;
         let (height, from) = *tip.borrow_and_update();
         if height > node.state().chain.height() && !fetch(&node, from, &caught).await {
             // The peer is Byzantine or unreachable. Forget its height and wait for reports from others.

@@ -2,13 +2,14 @@
 //! and so whether it still leads.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use replication::net::wire;
 use replication::{Epoch, NodeId, StoreError};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use transport::{Class, Frame, Refusal};
 
 use super::chain::quorum_of;
@@ -21,6 +22,8 @@ pub(super) struct Heartbeat {
     pub(super) epoch: Epoch,
     /// The height of the aggregator's chain.
     pub(super) height: u64,
+    /// The time until the next heartbeat.
+    pub(super) interval_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -33,18 +36,20 @@ pub(super) struct HeartbeatAnswer {
 
 /// Sends heartbeats to all connected nodes, including joining ones, while this node leads.
 pub(super) async fn run(node: Arc<Node>) {
-    let mut interval = tokio::time::interval(node.context.heartbeat());
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        interval.tick().await;
-        let Some(epoch) = node.led() else { continue };
+        let Some(epoch) = node.led() else {
+            tokio::time::sleep(node.context.retry_pause()).await;
+            continue;
+        };
+
+        node.context.timers.adapt_pace();
         for peer in node.context.transport.connected().borrow().iter().copied() {
-            let node = node.clone();
             let asking = node.clone();
             node.context.spawn(async move {
                 asking.ask(peer, epoch).await;
             });
         }
+        tokio::time::sleep(node.context.paced_heartbeat()).await;
     }
 }
 
@@ -58,8 +63,9 @@ impl Node {
     /// Sends a heartbeat to `peer`. Returns `None` if it does not answer.
     pub(super) async fn ask(&self, peer: NodeId, epoch: Epoch) -> Option<HeartbeatAnswer> {
         let height = self.state().chain.height();
-        let frame = Frame::new(HEARTBEAT, wire::encode(&Heartbeat { epoch, height }));
-        let request = self.context.transport.request(peer, Class::Heartbeat, frame);
+        let interval_ms = self.context.paced_heartbeat().as_millis() as u64;
+        let frame = Frame::new(HEARTBEAT, wire::encode(&Heartbeat { epoch, height, interval_ms }));
+        let request = self.context.timers.send_timed(peer, Class::Heartbeat, frame);
         let answer = self.context.timers.reply(self.suspicion_timeout(), request).await.ok()?.ok()?;
         let answer: HeartbeatAnswer = wire::decode(&answer.head).ok()?;
         let HeartbeatAnswer { height, follows } = answer;
@@ -84,7 +90,7 @@ impl Node {
             if follows || height >= self.state().chain.height() || self.led() != Some(epoch) {
                 return follows;
             }
-            tokio::time::sleep(self.context.heartbeat() / 10).await;
+            tokio::time::sleep(self.context.retry_pause() / 10).await;
         }
     }
 
@@ -134,7 +140,7 @@ impl Node {
     }
 
     pub(super) fn on_heartbeat(&self, from: NodeId, request: &Frame) -> Result<HeartbeatAnswer, Refusal> {
-        let Heartbeat { epoch, height } = wire::decode(&request.head)?;
+        let Heartbeat { epoch, height, interval_ms } = wire::decode(&request.head)?;
         if epoch.node != from {
             return Err(Refusal(format!(
                 "node {from} sent a message that claims to be from node {}",
@@ -145,6 +151,7 @@ impl Node {
         let mut state = self.state();
         let current = state.chain.epoch() == Some(epoch);
         if current {
+            self.context.timers.follow_pace(Duration::from_millis(interval_ms));
             state.hear_aggregator(Instant::now());
             self.publish(&state);
         }

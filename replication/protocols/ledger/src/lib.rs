@@ -148,7 +148,7 @@ impl Protocol for LedgerProtocol {
             match self.node.bytes(&record).await {
                 Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
                     let arrival = self.node.context.blobs().arrival(record.digest);
-                    let _ = tokio::time::timeout(self.node.context.heartbeat(), arrival).await;
+                    let _ = tokio::time::timeout(self.node.context.retry_pause(), arrival).await;
                 }
                 blob => return Ok(Some(Checkpoint::of_record(record, blob?))),
             }

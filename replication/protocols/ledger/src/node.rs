@@ -344,7 +344,7 @@ impl Node {
         let node = self.clone();
         async move {
             let needed = || node.state().chain.acknowledged().refers_to(record.digest);
-            node.receive(&record, node.context.heartbeat() * 10, needed).await;
+            node.receive(&record, node.context.retry_pause() * 10, needed).await;
         }
     }
 
@@ -383,7 +383,7 @@ impl Node {
         let content = &proposal.value.block().content;
         for record in content.puts.iter().filter(missing) {
             let undecided = || self.state().chain.height() < height;
-            self.receive(record, self.context.heartbeat(), undecided).await;
+            self.receive(record, self.context.retry_pause(), undecided).await;
             if !undecided() {
                 return;
             }
@@ -412,7 +412,7 @@ impl Node {
                             return wire::decode(&answer.head).map_or((), |tip| node.hear_of(peer, tip));
                         }
                         Err(TransportError::Refused { .. }) => return,
-                        Err(_) => tokio::time::sleep(node.context.heartbeat()).await,
+                        Err(_) => tokio::time::sleep(node.context.retry_pause()).await,
                     }
                 }
             });

@@ -26,6 +26,7 @@ replication::register!(Ledger);
 impl Options for Ledger {
     const DESCRIPTION: Description = Description {
         position: 6,
+        heartbeat_ns: Description::SPARSE_HEARTBEAT_NS,
         has_log: true,
         demotes_voters: true,
         changes_members: true,

@@ -41,7 +41,7 @@ fn precommit(voter: u64, block: &Value) -> Vote {
 }
 
 fn heartbeat() -> Frame {
-    frame(HEARTBEAT, &Heartbeat { epoch: FIRST, height: 1 })
+    frame(HEARTBEAT, &Heartbeat { epoch: FIRST, height: 1, interval_ms: 100 })
 }
 
 /// Lets node 2 report the first block and serve `blocks`. Returns whether the member reaches that height.

@@ -196,7 +196,7 @@ async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
                 Err(_) => tracing::debug!(%first, "no answer: asking the next node to initialize the group"),
             }
         }
-        tokio::time::sleep(proposer.context.heartbeat()).await;
+        tokio::time::sleep(proposer.context.retry_pause()).await;
     }
 }
 

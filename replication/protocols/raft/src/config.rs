@@ -67,8 +67,7 @@ impl RaftConfig {
             // Allow a follower's log to shrink, which can happen when the follower loses its store and
             // rebuilds it from its peers. Only stores on disk are rebuilt.
             allow_log_reversion: Some(durable),
-            // An unreachable node is retried at every heartbeat.
-            backoff: Some(format!("{0}ms {0}ms {0}ms", self.common.heartbeat_ms())),
+            backoff: Some(format!("{0}ms {0}ms {0}ms", self.common.retry_pause().as_millis())),
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: ENTRIES_KEPT.get(),
             ..Default::default()

@@ -114,11 +114,6 @@ pub(crate) async fn run(
         let votes = group.votes();
         let eligible = votes && !leads;
         let epoch = current_epoch(own, term, votes, notified_epoch);
-        // A new group's first leader restarts the timeout that began with this node's vote. The leader's message
-        // does so too, but the recorded results have this draw in their seeded sequence of timeouts.
-        if eligible && *restored_term == 0 && term == 1 && epoch.is_some() && aggregator.borrow().is_none() {
-            deadline.reset(Instant::now());
-        }
         publish(&aggregator, epoch, observer.as_ref());
         if leads {
             changed.notify_one();
@@ -169,6 +164,7 @@ pub(crate) async fn run(
                 if lease.expire_after(shortest).await.is_err() { return }
                 let silence_ns = Some(deadline.silence_ns());
                 observer.observe(StoreEvent::Suspected { epoch, silence_ns, connection_closed: false });
+                timers.adapt_pace();
                 if raft.trigger().elect(true).await.is_err() { return }
                 deadline.reset(Instant::now());
             }

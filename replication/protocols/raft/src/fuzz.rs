@@ -12,7 +12,8 @@ use transport::{Frame, Refusal};
 use super::bootstrap::Report;
 use super::group::Notice;
 use super::network::{
-    decode_append, decode_snapshot, decode_vote, encode_append, encode_snapshot, encode_vote,
+    decode_append, decode_heartbeat, decode_snapshot, decode_vote, encode_append, encode_heartbeat,
+    encode_snapshot, encode_vote,
 };
 use super::pledge::{Pledge, Proposal};
 use super::tag;
@@ -21,6 +22,10 @@ use super::types::{AppendResponse, TypeConfig};
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         tag::APPEND => stable(frame, |frame| decode_append(frame).map(|rpc| encode_append(&rpc))),
+        tag::HEARTBEAT => stable(frame, |frame| {
+            let (append, interval) = decode_heartbeat(frame)?;
+            Ok(encode_heartbeat(encode_append(&decode_append(append)?).head, interval))
+        }),
         tag::SNAPSHOT => stable(frame, |frame| {
             decode_snapshot(frame)
                 .map(|(vote, snapshot)| encode_snapshot(&vote, &snapshot.meta, &snapshot.snapshot))
@@ -39,7 +44,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 
 pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
-        tag::APPEND => stable(frame, again::<AppendResponse>),
+        tag::APPEND | tag::HEARTBEAT => stable(frame, again::<AppendResponse>),
         tag::SNAPSHOT => stable(frame, again::<SnapshotResponse<TypeConfig>>),
         tag::VOTE | tag::PRE_VOTE => stable(frame, again::<VoteResponse<TypeConfig>>),
         tag::TRANSFER => stable(frame, again::<TransferLeaderResponse<TypeConfig>>),

@@ -245,7 +245,7 @@ impl Proposer {
                 break;
             }
         }
-        let others: Vec<_> = answers.take_until(tokio::time::sleep(context.heartbeat())).collect().await;
+        let others: Vec<_> = answers.take_until(tokio::time::sleep(context.retry_pause())).collect().await;
         spares.extend(others);
         spares
     }
@@ -377,7 +377,7 @@ impl Proposer {
                 };
                 match report {
                     Some(report) if report.complete && report.applied >= last => return Some(()),
-                    Some(_) => tokio::time::sleep(self.context.heartbeat()).await,
+                    Some(_) => tokio::time::sleep(self.context.retry_pause()).await,
                     None => break,
                 }
             }

@@ -75,7 +75,7 @@ use replication::{
 };
 use support::limit::Limit;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use transport::liveness::Follower;
 use transport::{Frame, Refusal};
 
@@ -240,7 +240,7 @@ impl RaftProtocol {
             // Confirming leadership sends heartbeats, so wait until a majority is connected. Heartbeats from
             // a leader without a majority would keep its followers from electing a new leader.
             while self.proposer.has_lost_quorum() {
-                tokio::time::sleep(self.proposer.context.heartbeat()).await;
+                tokio::time::sleep(self.proposer.context.retry_pause()).await;
             }
             self.proposer.raft.ensure_linearizable(policy).await
         };
@@ -260,7 +260,7 @@ impl RaftProtocol {
     /// voter. Retries a failed remote read until the timeout.
     async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
-        let pause = self.proposer.context.heartbeat();
+        let pause = self.proposer.context.retry_pause();
         loop {
             let newest = match query {
                 Query::Newest(slot) => self.newest_returned(slot),
@@ -287,7 +287,7 @@ impl RaftProtocol {
     async fn with_bytes(&self, record: Option<Record>) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let Some(record) = record else { return Ok(None) };
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.common.min_put_timeout_ms);
-        let pause = self.proposer.context.heartbeat();
+        let pause = self.proposer.context.retry_pause();
         let parameters = loop {
             match self.proposer.bytes(&record).await {
                 // Retry until the deadline, because a replica that has the bytes may reconnect.
@@ -469,38 +469,31 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
     let mut fetching = FuturesUnordered::new();
     loop {
         tokio::select! {
-                    // Queue all missing checkpoints before the first fetch starts, so that the newest goes first.
-                    biased;
-                    record = missing.recv() => match record {
-        Some(record) => fetching.push(complete_one(&proposer, record)),
-                        None => return,
-                    },
-                    Some(()) = fetching.next(), if !fetching.is_empty() => {}
-                }
+            // Queue all missing checkpoints before the first fetch starts, so that the newest goes first.
+            biased;
+            record = missing.recv() => match record {
+                Some(record) => fetching.push(complete_one(&proposer, record)),
+                None => return,
+            },
+            Some(()) = fetching.next(), if !fetching.is_empty() => {}
+        }
     }
 }
 
 /// Sends heartbeats while this node leads. Unlike openraft's own timer, it stops as soon as the leader
 /// [loses its quorum](Proposer::has_lost_quorum).
 async fn send_heartbeats(proposer: Arc<Proposer>) {
-    let mut ticks = tokio::time::interval(proposer.context.heartbeat());
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let context = &proposer.context;
     let mut aggregator = proposer.aggregator.clone();
+    let leads = |epoch: &Option<Epoch>| epoch.is_some_and(|epoch| epoch.node == context.local());
 
-    loop {
-        let ticked = ticks.tick().await;
-        let leads =
-            aggregator.borrow_and_update().is_some_and(|epoch| epoch.node == proposer.context.local());
-        if !leads {
-            // Skip the ticks until the leader changes.
-            if aggregator.changed().await.is_err() {
-                return;
-            }
-            let into_period_ns = ticked.elapsed().as_nanos() % ticks.period().as_nanos();
-            ticks.reset_after(ticks.period() - Duration::from_nanos(into_period_ns as u64));
-        } else if !proposer.has_lost_quorum() && proposer.raft.trigger().heartbeat().await.is_err() {
+    while aggregator.wait_for(leads).await.is_ok() {
+        context.timers.adapt_pace();
+        let next = Instant::now() + context.paced_heartbeat();
+        if !proposer.has_lost_quorum() && proposer.raft.trigger().heartbeat().await.is_err() {
             return;
         }
+        tokio::time::sleep_until(next).await;
     }
 }
 
@@ -514,6 +507,6 @@ async fn complete_one(proposer: &Proposer, record: Record) {
         && needed()
     {
         tracing::debug!(%error, id = %record.id, "no replica serves the bytes yet");
-        tokio::time::sleep(context.heartbeat() * 10).await;
+        tokio::time::sleep(context.retry_pause() * 10).await;
     }
 }

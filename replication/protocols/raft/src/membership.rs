@@ -90,7 +90,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     let mut metrics = manager.proposer.raft.server_metrics();
     loop {
         // Report during the pause too. A job can begin within it, and only the first leader reports the initial voters.
-        let pause = Duration::from_millis(manager.proposer.config.common.heartbeat_ms());
+        let pause = manager.proposer.context.retry_pause();
         if tokio::time::timeout(pause, manager.report_until_stopped()).await.is_ok() {
             return;
         }
@@ -284,7 +284,7 @@ impl VoterManager {
                     return false;
                 }
             }
-            tokio::time::sleep(self.proposer.context.heartbeat()).await;
+            tokio::time::sleep(self.proposer.context.retry_pause()).await;
         }
         false
     }

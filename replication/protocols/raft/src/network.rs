@@ -59,6 +59,7 @@ pub(crate) struct Peers {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timers: Timers,
     pub(crate) aggregator: watch::Receiver<Option<Epoch>>,
+    /// As configured, without the [stretch](Timers::stretch).
     pub(crate) heartbeat_interval: Duration,
     /// Minimum time to wait for the reply to a heartbeat or an election message.
     pub(crate) reply_timeout: Duration,
@@ -100,7 +101,11 @@ impl Peer {
         let peer = self.target;
         let idle = frame_timeout(frame.body_len() as u64);
         let response = match class {
-            Class::Heartbeat => timers.reply(*reply_timeout, self.heartbeat(frame)).await,
+            Class::Heartbeat => timers.reply(*reply_timeout, self.heartbeat(frame.head)).await,
+            // Without a leader, only pre-votes show how crowded the network is.
+            Class::Election if frame.tag == tag::PRE_VOTE => {
+                timers.reply(*reply_timeout, timers.send_timed(peer, class, frame)).await
+            }
             Class::Election => timers.reply(*reply_timeout, transport.request(peer, class, frame)).await,
             _ => timers.transfer(Some(peer), idle, transport.request(peer, class, frame)).await,
         };
@@ -123,16 +128,14 @@ impl Peer {
     /// Sends a heartbeat, and repeats it every heartbeat interval until the first reply. openraft itself
     /// sends no further heartbeat before that reply, so a lost packet, a long round trip or a busy disk could
     /// make the follower time out.
-    async fn heartbeat(&self, frame: Frame) -> Result<Frame, TransportError> {
-        let send = || self.peers.transport.request(self.target, Class::Heartbeat, frame.clone());
-        let mut first = send();
-        if let Ok(reply) = tokio::time::timeout(self.peers.heartbeat_interval, &mut first).await {
-            return reply;
-        }
-        let mut sent = FuturesUnordered::from_iter([first]);
+    async fn heartbeat(&self, append: Bytes) -> Result<Frame, TransportError> {
+        let Peers { timers, heartbeat_interval, .. } = &self.peers;
+        let mut sent = FuturesUnordered::new();
         loop {
-            sent.push(send());
-            if let Ok(Some(reply)) = tokio::time::timeout(self.peers.heartbeat_interval, sent.next()).await {
+            let interval = heartbeat_interval.mul_f64(timers.stretch());
+            let frame = encode_heartbeat(append.clone(), interval);
+            sent.push(timers.send_timed(self.target, Class::Heartbeat, frame));
+            if let Ok(Some(reply)) = tokio::time::timeout(interval, sent.next()).await {
                 return reply;
             }
         }
@@ -242,6 +245,16 @@ pub(super) fn decode_vote(
     let body = frame.into_body();
     let first = (!body.is_empty()).then(|| wire::decode(&body)).transpose()?;
     Ok((rpc, first))
+}
+
+/// Encodes a heartbeat from the head of an append without entries, and the `interval` until the next one.
+pub(super) fn encode_heartbeat(append: Bytes, interval: Duration) -> Frame {
+    Frame::new(tag::HEARTBEAT, append).with_segment(wire::encode(&(interval.as_millis() as u64)))
+}
+
+pub(super) fn decode_heartbeat(frame: Frame) -> Result<(Frame, Duration), Refusal> {
+    let append = Frame::new(tag::APPEND, frame.head.clone());
+    Ok((append, Duration::from_millis(wire::decode(&frame.into_body())?)))
 }
 
 pub(super) fn encode_append(rpc: &Append) -> Frame {
@@ -390,7 +403,18 @@ impl Inbox {
         Err(Refusal(reason))
     }
 
-    async fn append(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+    async fn heartbeat(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let (append, interval) = decode_heartbeat(request)?;
+        self.append(from, append, Some(interval)).await
+    }
+
+    /// Appends the entries of `request`. A heartbeat also announces the `interval` until the next one.
+    async fn append(
+        &self,
+        from: NodeId,
+        request: Frame,
+        interval: Option<Duration>,
+    ) -> Result<Frame, Refusal> {
         let received = Instant::now();
         let rpc = decode_append(request).map_err(|refusal| self.proposer.context.refuse(from, refusal.0))?;
         self.authentic(&rpc.vote, from)?;
@@ -402,6 +426,9 @@ impl Inbox {
         // Renew the lease now: the reply waits for the disk, which may take longer than the election timeout.
         let own = self.proposer.raft.server_metrics().borrow_watched().vote;
         if rpc.vote.leader_id.term >= own.leader_id.term {
+            if let Some(interval) = interval {
+                self.proposer.context.timers.follow_pace(interval);
+            }
             self.lease.renew(received).await;
         }
 
@@ -557,7 +584,8 @@ impl Inbox {
     pub(super) async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         // The rare messages are boxed, so that each heartbeat does not allocate and copy room for them.
         match request.tag {
-            tag::APPEND => self.append(from, request).await,
+            tag::HEARTBEAT => self.heartbeat(from, request).await,
+            tag::APPEND => self.append(from, request, None).await,
             tag::VOTE => Box::pin(self.vote(from, request, false)).await,
             tag::PRE_VOTE => Box::pin(self.vote(from, request, true)).await,
             tag::SNAPSHOT => Box::pin(self.snapshot(from, request)).await,

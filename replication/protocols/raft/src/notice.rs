@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use replication::NodeId;
 use replication::net::wire;
@@ -14,14 +13,12 @@ use super::proposer::Proposer;
 use super::tag;
 
 /// The leader repeats its [`Notice`] after this many heartbeat intervals, in case it was lost.
-const REPEATED_AFTER_HEARTBEATS: u64 = 10;
+const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 
 /// While this node leads, sends a [`Notice`] of the leader and voters to all connected nodes outside the
 /// group. It is sent when its content changes, when a node connects, and periodically. `changed` signals that
 /// the Raft state has changed.
 pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
-    let heartbeat = proposer.context.heartbeat();
-    let again = Duration::from_millis(proposer.config.common.heartbeat_ms() * REPEATED_AFTER_HEARTBEATS);
     let mut last = None;
     let mut repeat_at = Instant::now();
     let mut notified = BTreeSet::new();
@@ -30,7 +27,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
         tokio::select! {
             biased;
             () = changed.notified() => {}
-            () = tokio::time::sleep(heartbeat) => {}
+            () = tokio::time::sleep(proposer.context.retry_pause()) => {}
         }
         let Some((notice, members)) = proposer.group.notice() else {
             last = None;
@@ -38,6 +35,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
         };
 
         let now = Instant::now();
+        let again = proposer.context.paced_heartbeat() * REPEATED_AFTER_HEARTBEATS;
         if last.as_ref() != Some(&notice) || now >= repeat_at {
             notified.clear();
             repeat_at = now + again;

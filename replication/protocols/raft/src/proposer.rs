@@ -218,8 +218,7 @@ impl Proposer {
                     if refused.reason != ForwardReason::NotLeader =>
                 {
                     attempt.iter_mut().for_each(|attempt| attempt.is_proposed = false);
-                    tokio::time::sleep(Duration::from_millis(self.config.common.heartbeat_ms().div_ceil(4)))
-                        .await;
+                    tokio::time::sleep(self.context.retry_pause() / 4).await;
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                     return Err(StoreError::NotAggregator { current: *self.aggregator.borrow() });
@@ -272,10 +271,8 @@ impl Proposer {
         let successor = |node: NodeId| node != local && voters.contains(&node);
         let peers = metrics.replication.iter().flatten().filter(|(node, _)| successor(NodeId(**node)));
         let acknowledged = |node: &u64| *metrics.heartbeat.as_ref()?.get(node)?;
-        let is_alive = |node| {
-            acknowledged(node)
-                .is_some_and(|at| at.elapsed() < self.context.timers.reply_timeout(self.config.lease()))
-        };
+        let silence = self.context.timers.reply_timeout(self.config.lease());
+        let is_alive = |node| acknowledged(node).is_some_and(|at| at.elapsed() < silence);
 
         let mut peers = Vec::from_iter(peers);
         peers.sort_by_cached_key(|(node, matched)| {

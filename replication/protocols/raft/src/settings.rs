@@ -25,6 +25,7 @@ replication::register!(RaftSubset);
 impl Options for Raft {
     const DESCRIPTION: Description = Description {
         position: 2,
+        heartbeat_ns: Description::SPARSE_HEARTBEAT_NS,
         payload: Payload::Inline,
         has_log: true,
         demotes_voters: true,

@@ -13,3 +13,5 @@ pub(crate) const BOOTSTRAP: u8 = 8;
 pub(crate) const FIRST_VOTERS: u8 = 20;
 /// Announces the current leader and voters to the nodes outside the Raft group.
 pub(crate) const NOTICE: u8 = 9;
+/// An `APPEND` without entries, which also announces the time until the next one.
+pub(crate) const HEARTBEAT: u8 = 32;

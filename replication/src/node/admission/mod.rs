@@ -96,7 +96,7 @@ pub(super) fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonc
         let gated = |tasks| Arc::new(Gated { gate: gate.clone(), inbox: inbox.clone(), _tasks: tasks });
         let mut node = Applicant {
             gate: gate.clone(),
-            timers: Timers::of_store(site.transport.clone(), site.carrier.clone(), options.adaptive),
+            timers: site.timers(&options),
             transfers: Site { transport: gated(JoinSet::new()), ..site.clone() }
                 .transfers(&options, false)?
                 .into(),

@@ -274,7 +274,7 @@ impl Pilot {
     /// Returns the pause between two checks of the autopilot.
     fn check_interval(&self) -> Duration {
         let interval = self.grace().map_or(MAX_CHECK_INTERVAL, |grace| grace / CHECKS_PER_GRACE);
-        interval.min(MAX_CHECK_INTERVAL).max(self.context.heartbeat())
+        interval.min(MAX_CHECK_INTERVAL).max(self.context.retry_pause())
     }
 
     /// Asks the leader for a vote whenever this node lacks one: at first to join, and later after a demotion.
@@ -302,7 +302,7 @@ impl Pilot {
                 return tracing::error!(reason, "the cluster rejects this node");
             }
 
-            sleep(if may_be_demoted { self.check_interval() } else { context.heartbeat() }).await;
+            sleep(if may_be_demoted { self.check_interval() } else { context.retry_pause() }).await;
         }
     }
 
@@ -337,7 +337,7 @@ impl Pilot {
         match self.protocol.change_members(epoch, voter, Request::Demote).await {
             // An attempt may contact every voter, so do not repeat a refused one soon.
             Answer::TooFew { .. } | Answer::Rejected(_) => dead,
-            _ => context.heartbeat(),
+            _ => context.retry_pause(),
         }
     }
 

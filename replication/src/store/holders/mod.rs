@@ -105,7 +105,7 @@ impl Replicator {
                     "no other node takes the copies of node {node}; check their disks"
                 )));
             }
-            sleep(self.context.heartbeat()).await;
+            sleep(self.context.retry_pause()).await;
         }
         Ok(removal)
     }

@@ -140,9 +140,7 @@ impl Window {
 
         let limit_bytes =
             if self.path.is_full() { self.buffer_share_bytes } else { BULK_WINDOW_BYTES.into() };
-        if self.path.is_queue_too_long(self.bytes()) {
-            self.cubic.reduce(now_ns);
-        } else if self.bytes() < limit_bytes && !is_app_limited {
+        if self.bytes() < limit_bytes && !is_app_limited {
             let is_slow_start = self.cubic.reduced_ns.is_none();
             let bytes = if is_slow_start { self.path.slow_start_growth(bytes) } else { bytes };
             self.cubic.grow(now_ns, bytes as f64 / PACKET_BYTES, self.smoothed_rtt_ns);

@@ -1,4 +1,4 @@
-//! Congestion control: quinn's Cubic (RFC 9438), with three rules that use the round-trip time.
+//! Congestion control: quinn's Cubic (RFC 9438), with two rules that use the round-trip time.
 //!
 //! **Random loss does not shrink the window.** Cubic takes every loss for congestion, so at a loss rate of 3%
 //! it sends about seven packets per round trip, however fast the link is. Like TCP Veno (Fu and Liew 2003),
@@ -10,11 +10,10 @@
 //! round-trip time rises, further bytes would only wait in a queue, so slow start slows down as in HyStart++
 //! (RFC 9406), and growth stops at that share.
 //!
-//! **A long queue counts as a loss.** As in Swift (Kumar et al. 2020), a larger window is allowed less delay. The
-//! delay then grows only with the square root of the number of connections. Beside a TCP flow that fills a deep
-//! queue, a connection gets less than its fair share, but keeps a useful window.
+//! A long queue alone does not shrink the window. Beside a TCP flow that fills a deep queue, a connection that yields to
+//! delay gets next to nothing, and an unreplicated checkpoint is worse than a slow ping.
 //!
-//! All rules compare with the connection's shortest round trip. Jitter that adds more than half to it, or a change to a
+//! Both rules compare with the connection's shortest round trip. Jitter that adds more than half to it, or a change to a
 //! longer route, looks like a queue, so that every loss shrinks the window.
 //!
 //! quinn's own BBR is no alternative. It overestimates the bandwidth and is not paced at its estimate, so it
@@ -62,10 +61,6 @@ const FULL_PATH_RTT_FACTOR: f64 = 1.5;
 
 /// Slow start is this many times slower on a full path, so that it overshoots less before a loss ends it.
 const FULL_PATH_GROWTH_DIVISOR: u64 = 4;
-
-/// The limit on the product of window and queueing delay. At 8 Mbit/s, it allows one connection a queue of 0.3 s,
-/// and nine connections one of 0.9 s.
-const MAX_QUEUE_BYTE_SECONDS: f64 = 96_000.0;
 
 /// A packet that was overtaken is lost after this many round trips. As in RACK (RFC 8985), it does not matter how
 /// many packets overtook it.
@@ -168,12 +163,6 @@ impl Path {
         self.rtt >= self.min_rtt + tolerated_delay
     }
 
-    /// Returns whether a window of `window_bytes` must shrink even without a loss.
-    pub(crate) fn is_queue_too_long(&self, window_bytes: u64) -> bool {
-        let delay_s = self.rtt.saturating_sub(self.min_rtt).as_secs_f64();
-        self.is_full() && window_bytes as f64 * delay_s > MAX_QUEUE_BYTE_SECONDS
-    }
-
     pub(crate) fn is_overflowing(&self) -> bool {
         self.loss_rate > MAX_RANDOM_LOSS_RATE
     }
@@ -209,9 +198,7 @@ impl Controller for DelayAwareCubic {
         let sample = now.saturating_duration_since(sent);
         self.path.record_delivery(sent, bytes, RoundTrips { sample, smoothed: rtt.get(), min: rtt.min() });
 
-        if self.path.is_queue_too_long(self.window()) {
-            self.cubic.on_congestion_event(now, sent, false, 0);
-        } else if self.window() < self.buffer_share_bytes || !self.path.is_full() {
+        if self.window() < self.buffer_share_bytes || !self.path.is_full() {
             // quinn's Cubic uses the number of bytes only during slow start.
             self.cubic.on_ack(now, sent, self.path.slow_start_growth(bytes), app_limited, rtt);
         }

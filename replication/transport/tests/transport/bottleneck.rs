@@ -73,7 +73,6 @@ struct Bottleneck {
     rng: ChaCha8Rng,
     busy_until: Instant,
     sent_bytes: u64,
-    longest_queue: Duration,
     inboxes: BTreeMap<SocketAddr, mpsc::UnboundedSender<Datagram>>,
 }
 
@@ -91,7 +90,6 @@ impl Bottleneck {
 
         self.busy_until =
             self.busy_until.max(now) + Duration::from_nanos(bytes * 8000 / self.link.mbit_per_s);
-        self.longest_queue = self.longest_queue.max(self.busy_until - now);
         Some(self.busy_until + self.draw_delay())
     }
 
@@ -217,7 +215,6 @@ impl Cluster {
             rng: ChaCha8Rng::seed_from_u64(seed),
             busy_until: Instant::now(),
             sent_bytes: 0,
-            longest_queue: Duration::ZERO,
             inboxes: BTreeMap::new(),
         }));
 
@@ -248,9 +245,8 @@ impl Cluster {
         self.bottleneck.lock().unwrap().sent_bytes
     }
 
-    /// Returns the longest time that a datagram has spent in the queue.
-    pub(crate) fn longest_queue(&self) -> Duration {
-        self.bottleneck.lock().unwrap().longest_queue
+    pub(crate) fn set_delay_ms(&self, delay_ms: u64) {
+        self.bottleneck.lock().unwrap().link.delay_ms = delay_ms;
     }
 
     pub(crate) fn set_loss(&self, loss: f64) {

@@ -110,10 +110,15 @@ async fn drops_of_a_shallow_queue_are_not_taken_for_random_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_does_not_fill_a_deep_queue() {
-    let cluster = connected(2, Link { queue_ms: 3000, ..SLOW }, 1).await;
-    let sent = cluster.fan_out(4_000_000).await;
-    assert!(sent.seconds < 5.0 && sent.mean_heartbeat_ms < 300, "{sent:?}");
+async fn a_transfer_does_not_yield_to_the_queue_of_another_flow() {
+    let link = Link { delay_ms: 1, queue_ms: 2000, socket_buffer_bytes: SOCKET_BUFFER_BYTES, ..SLOW };
+    let cluster = connected(2, link, 1).await;
+    let alone = cluster.fan_out(4_000_000).await;
+
+    // To this connection, a queue that another flow keeps full is a delay that it cannot drain.
+    cluster.set_delay_ms(750);
+    let beside = cluster.fan_out(4_000_000).await;
+    assert!(beside.seconds < 4.0 * alone.seconds, "{alone:?}, {beside:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,17 +127,6 @@ async fn bulk_does_not_delay_control() {
     let sent = cluster.fan_out(20_000_000).await;
     // Behind the bulk data, a heartbeat would take most of the transfer's time.
     assert!((sent.mean_heartbeat_ms as f64) < sent.seconds * 1000.0 / 10.0, "{sent:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn several_connections_with_large_buffers_do_not_fill_a_deep_queue() {
-    let link = Link { queue_ms: 5000, socket_buffer_bytes: SOCKET_BUFFER_BYTES, ..SLOW };
-    for (peers, bytes) in [(1, 8_000_000), (4, 2_000_000), (8, 1_000_000)] {
-        let cluster = connected(peers + 1, link, 1).await;
-        let sent = cluster.fan_out(bytes).await;
-        let queue = cluster.longest_queue();
-        assert!(sent.seconds < 10.0 && queue.as_millis() < 900, "{peers} peers: {queue:?}, {sent:?}");
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,13 +11,16 @@ use transport::{Class, Frame, NodeId, TransportError};
 
 use crate::support::{Actor, ECHO, HANG, IDLE, MAX_BODY_BYTES, MEASURE, Mesh, REFUSE, body, within};
 
+/// An idle timeout that outlasts every wait. So a test in real time cannot pass by it, nor fail on a busy machine.
+const NEVER: Duration = Duration::from_secs(600);
+
 macro_rules! over_both {
-    ($($name:ident($nodes:expr)),* $(,)?) => {
+    ($($name:ident($nodes:expr, $quic_idle_timeout:ident)),* $(,)?) => {
         mod over_quic {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $name() {
-                    super::$name(super::Mesh::quic($nodes).await).await;
+                    super::$name(super::Mesh::quic_with($nodes, super::$quic_idle_timeout).await).await;
                 }
             )*
         }
@@ -33,21 +36,21 @@ macro_rules! over_both {
 }
 
 over_both! {
-    bodies_of_all_sizes_arrive_whole(2),
-    several_segments_arrive_as_one(2),
-    many_requests_at_once(4),
-    a_refusal_carries_its_text(2),
-    dropping_a_request_drops_its_handler(2),
-    an_unknown_node_is_unreachable(2),
-    requests_wait_for_the_handler(2),
-    an_oversized_frame_is_not_sent(2),
-    frames_are_counted_by_class(2),
-    closing_is_noticed_at_once(3),
-    closing_is_idempotent(2),
-    a_killed_peer_interrupts_after_the_idle_timeout(3),
-    a_restarted_node_with_a_lower_id_reconnects(3),
-    a_restarted_node_with_a_higher_id_reconnects(3),
-    a_restart_interrupts_pending_requests(2),
+    bodies_of_all_sizes_arrive_whole(2, NEVER),
+    several_segments_arrive_as_one(2, NEVER),
+    many_requests_at_once(4, NEVER),
+    a_refusal_carries_its_text(2, NEVER),
+    dropping_a_request_drops_its_handler(2, NEVER),
+    an_unknown_node_is_unreachable(2, NEVER),
+    requests_wait_for_the_handler(2, NEVER),
+    an_oversized_frame_is_not_sent(2, NEVER),
+    frames_are_counted_by_class(2, NEVER),
+    closing_is_noticed_at_once(3, NEVER),
+    closing_is_idempotent(2, NEVER),
+    a_killed_peer_interrupts_after_the_idle_timeout(3, IDLE),
+    a_restarted_node_with_a_lower_id_reconnects(3, NEVER),
+    a_restarted_node_with_a_higher_id_reconnects(3, NEVER),
+    a_restart_interrupts_pending_requests(2, NEVER),
 }
 
 const TWO: NodeId = NodeId(2);
@@ -181,7 +184,7 @@ async fn closing_is_noticed_at_once(mesh: Mesh) {
     let result = within("the request to end", request).await.unwrap();
     assert!(matches!(result, Err(TransportError::Interrupted { peer: TWO, .. })), "{result:?}");
     mesh.until_connected(NodeId(1), &[NodeId(3)]).await;
-    assert!(begin.elapsed() < IDLE, "{:?}", begin.elapsed());
+    assert!(begin.elapsed() < mesh.idle_timeout, "{:?}", begin.elapsed());
     let result = mesh.node(1).transport.request(TWO, Class::Digest, Frame::new(ECHO, "")).await;
     assert!(matches!(result, Err(TransportError::Unreachable { peer: TWO })), "{result:?}");
     mesh.close().await;
@@ -247,7 +250,7 @@ async fn reconnects(mut mesh: Mesh, id: u64) {
         assert_eq!(within("an answer", answer).await.head, format!("{other} 0"));
     }
     println!("node {id} was back after {:?}", begin.elapsed());
-    assert!(begin.elapsed() < IDLE, "{:?}", begin.elapsed());
+    assert!(begin.elapsed() < mesh.idle_timeout, "{:?}", begin.elapsed());
     mesh.close().await;
 }
 
@@ -260,6 +263,6 @@ async fn a_restart_interrupts_pending_requests(mut mesh: Mesh) {
     mesh.restart(2).await;
     let result = within("the request to end", request).await.unwrap();
     assert!(matches!(result, Err(TransportError::Interrupted { peer: TWO, .. })), "{result:?}");
-    assert!(begin.elapsed() < IDLE, "{:?}", begin.elapsed());
+    assert!(begin.elapsed() < mesh.idle_timeout, "{:?}", begin.elapsed());
     mesh.close().await;
 }

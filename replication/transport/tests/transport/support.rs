@@ -34,7 +34,7 @@ pub(crate) const MEASURE: u8 = 4;
 /// Timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Idle timeout of both transports in these tests.
+/// Default idle timeout of both transports in these tests.
 pub(crate) const IDLE: Duration = Duration::from_millis(1500);
 
 /// Waits for `future`. Panics with `what` on timeout.
@@ -125,15 +125,21 @@ enum Network {
 pub(crate) struct Mesh {
     network: Network,
     nodes: BTreeMap<NodeId, Node>,
+    pub(crate) idle_timeout: Duration,
 }
 
 impl Mesh {
     pub(crate) async fn quic(count: u64) -> Self {
+        Self::quic_with(count, IDLE).await
+    }
+
+    pub(crate) async fn quic_with(count: u64, idle_timeout: Duration) -> Self {
         let mut network = QuicNetwork::new(ids(count));
+        network.idle_timeout = idle_timeout;
         let nodes = network.ids.clone().into_iter().map(|id| (id, Node::new(network.open(id)))).collect();
         network.introduce();
         network.ready().await;
-        Self { network: Network::Quic(Box::new(network)), nodes }
+        Self { network: Network::Quic(Box::new(network)), nodes, idle_timeout }
     }
 
     pub(crate) async fn channel(count: u64) -> Self {
@@ -141,7 +147,7 @@ impl Mesh {
         let link = LinkSpec::default();
         let network = ChannelNetwork::with_limits(1, link, ids.clone(), IDLE, MAX_BODY_BYTES);
         let nodes = ids.iter().map(|id| (*id, Node::new(network.join(*id)))).collect();
-        let mesh = Self { network: Network::Channel(network), nodes };
+        let mesh = Self { network: Network::Channel(network), nodes, idle_timeout: IDLE };
         for id in &ids {
             mesh.until_connected(*id, &mesh.others(*id)).await;
         }

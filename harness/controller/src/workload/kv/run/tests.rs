@@ -101,6 +101,7 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
         resumed_from: None,
         rounds_before: 0,
         dataset: None,
+        clients: None,
         trial: Trial {
             plan,
             durability: Durability::Disk { dir: None },
