@@ -292,7 +292,7 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     put(&hosts, 1, "1 2");
     hosts.ok(1, BACKUP);
     put(&hosts, 1, "3");
-    // Only a large round is kept by a backup that is killed before its job is complete.
+    // A backup that is killed keeps a round that does not fit in its batch.
     hosts.ok(1, "head -c 16000000 /dev/zero > large && checkpoint-store put --job a large");
     let mut backup = Intercepted::start(&hosts, 1, BACKUP);
     let _half_sent = backup.until("/checkpoints/3?")(100_000);
@@ -314,6 +314,26 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
 
     hosts.exits(1, BACKUP, 0, "job a: rounds 4, 3; copied 300");
     assert_eq!(hosts.ok(1, "cd ../backup; find . -type f | wc -l"), "8\n");
+}
+
+#[test]
+fn a_killed_backup_loses_at_most_one_batch_of_a_job_with_many_small_rounds() {
+    let hosts = Hosts::single();
+    let put = |round| {
+        format!("echo {round} > model && truncate -s 9000000 model && checkpoint-store put --job a model")
+    };
+    hosts.ok(
+        1,
+        &format!("{} && checkpoint-store retain --job a --last 3 && {} && {}", put(1), put(2), put(3)),
+    );
+
+    let mut backup = Intercepted::start(&hosts, 1, BACKUP);
+    let _unsent = backup.until("/checkpoints/1?");
+    backup.process.signal(Signal::KILL);
+    backup.process.wait();
+
+    // Two rounds were copied, and only one of them fits in a batch.
+    hosts.exits(1, BACKUP, 0, "job a: rounds 3, 2, 1; copied 18.00 MB");
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn without_a_quorum_a_put_is_only_saved_and_one_that_waits_fails() {
 }
 
 #[test]
-fn a_save_that_makes_no_progress_is_in_the_log_and_in_jobs() {
+fn an_overdue_save_is_in_the_log_and_in_jobs() {
     // Two hosts have a leader, but cannot make three copies.
     let mut hosts = Hosts::three("");
     for host in 1..=3 {
@@ -39,17 +39,19 @@ fn a_save_that_makes_no_progress_is_in_the_log_and_in_jobs() {
     }
     hosts.logs(1, "healthy");
     hosts.lead(1);
-    let script = format!("{UNTIL_GO}; seq 10000 > ckpt/step; checkpoint-store put ckpt");
+    let script = format!("{UNTIL_GO}; rm go; seq 10000 > ckpt/step; checkpoint-store put ckpt; {UNTIL_GO}");
     let mut run = start(&hosts, 1, "", &script);
     logs(&hosts, 1, "starting");
     hosts.daemons.remove(&3);
     hosts.ok(1, "touch go");
 
-    hosts.logs(1, "its replication has made no progress for 1");
-    let note = "round 1 is only on node 1, and the replicas have none; no progress for ";
+    hosts.logs(1, "the replication is overdue: saves have been only on this host for 1");
+    let note = " s (overdue); round 1 is only on node 1, and the replicas have none";
     wait_for("the note", || hosts.output(2, "checkpoint-store jobs").contains(note).then_some(()));
 
     hosts.start(3, "--node 3");
+    hosts.logs(1, "the replication has caught up job=");
+    hosts.ok(1, "touch go");
     assert!(run.wait().success());
     logs(&hosts, 1, "stored round 1");
 }

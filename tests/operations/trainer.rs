@@ -2,6 +2,7 @@
 //! trainer dials. Real Flower apps are tested in the Python package.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use transport::identity::Plane;
 use transport::quic::{QuicConfig, QuicTransport};
 use transport::{Class, Frame, Handler, Refusal, Transport};
 
-use crate::hosts::Hosts;
+use crate::hosts::{Hosts, wait_for};
 
 /// A fake Python that reports the app as imported and then does nothing.
 const PYTHON: &str = r#"#!/bin/sh
@@ -127,6 +128,30 @@ fn a_trainer_refuses_a_doubtful_proxy_without_quoting_it() {
         let script = format!("env -u no_proxy -u NO_PROXY {proxy} timeout 20 {TRAIN}");
         let output = hosts.exits(1, &script, 2, "HTTPS_PROXY is not the URL of an HTTP proxy");
         assert!(!output.contains("MARKER") && !hosts.dir(1).join("trainer-1.state").exists(), "{output}");
+    }
+}
+
+#[test]
+fn a_trainer_tells_a_missing_proxy_password_from_a_refused_one() {
+    for (user, remedy) in [
+        ("", "set https_proxy to http://USER:PASSWORD@HOST:PORT"),
+        ("MARKER:MARKER@", "the proxy has refused the user or the password"),
+    ] {
+        let hosts = machines_with_app();
+        let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        proxy.set_nonblocking(true).unwrap();
+        let variable = format!("https_proxy={user}{}", proxy.local_addr().unwrap());
+        let _trainer =
+            hosts.spawn(1, &format!("env -u no_proxy -u NO_PROXY {variable} {TRAIN}"), "trainer.log");
+
+        let log = wait_for("the refusal", || {
+            if let Ok((stream, _)) = proxy.accept() {
+                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+                let _ = (&stream).write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
+            }
+            Some(hosts.read(1, "trainer.log")).filter(|log| log.contains(remedy))
+        });
+        assert!(!log.contains("MARKER"), "{log}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Turns addresses into the targets that hosts and trainers dial, and explains why none of them was reached.
 
 use transport::identity::Plane;
-use transport::quic::{ConnectFailure, Target, Via};
+use transport::quic::{ConnectFailure, Proxy, Target, Via};
 
 use super::{AddressList, Ports, ProxySettings};
 use crate::BadInput;
@@ -51,15 +51,17 @@ pub(crate) enum Dialler {
 impl Dialler {
     /// Names each target of a host with the cause of its failure, and the remedy. `None` if there are no `failures`.
     pub(crate) fn explain(self, failures: &[(Target, ConnectFailure)]) -> Option<String> {
-        let remedy = self.remedy(failures.iter().map(|(_, cause)| cause).max()?);
+        let (target, cause) = failures.iter().max_by_key(|(_, cause)| cause)?;
+        let remedy = self.remedy(target, cause);
         let causes: Vec<String> =
             failures.iter().map(|(target, cause)| format!("{target}: {cause}")).collect();
         Some(format!("{}; {remedy}", causes.join(", ")))
     }
 
-    fn remedy(self, cause: &ConnectFailure) -> &'static str {
+    fn remedy(self, target: &Target, cause: &ConnectFailure) -> &'static str {
         use ConnectFailure as Cause;
 
+        let has_sent_password = matches!(target.via, Via::Tcp(Some(Proxy { authorization: Some(_), .. })));
         match (cause, self) {
             (Cause::NoSuchName | Cause::Protocol, _) => "check its address",
             (Cause::OtherIpVersion, Self::Host) => {
@@ -68,6 +70,9 @@ impl Dialler {
             (Cause::OtherIpVersion, Self::Trainer) => "give it an address of this machine's IP version",
             (Cause::NoAnswer | Cause::PortClosed, _) => "check that it is running and that the port is open",
             (Cause::NoProxy(_), _) => "set https_proxy to an HTTP proxy, as http://HOST:PORT",
+            (Cause::ProxyStatus(401 | 407), _) if has_sent_password => {
+                "the proxy has refused the user or the password, so check them and that it accepts Basic authentication"
+            }
             (Cause::ProxyStatus(401 | 407), _) => "set https_proxy to http://USER:PASSWORD@HOST:PORT",
             (Cause::ProxyStatus(_), _) => {
                 "check that it is running, and that the proxy allows the port (often only 443)"
@@ -107,7 +112,7 @@ mod tests {
         assert_eq!(
             Dialler::Trainer.explain(&failures).unwrap(),
             "TCP 10.0.0.1:8080: refused, TCP [fd00::1]:8080 through proxy:3128: refused by the proxy with status 407; \
-             set https_proxy to http://USER:PASSWORD@HOST:PORT"
+             the proxy has refused the user or the password, so check them and that it accepts Basic authentication"
         );
     }
 }

@@ -127,11 +127,6 @@ pub struct Unreplicated {
     pub lag: Lag,
 }
 
-/// The time that any save may take to be replicated. It covers an election.
-const COPY_BASE_S: u64 = 10;
-/// A larger save may also take as long as it would at this rate, which is that of poor Wi-Fi.
-const COPY_BYTES_PER_S: u64 = 1_000_000;
-
 impl Unreplicated {
     pub(crate) fn of(status: &JobStatus) -> Option<Self> {
         Some(Self {
@@ -140,12 +135,6 @@ impl Unreplicated {
             stored_round: status.round,
             lag: status.lag?,
         })
-    }
-
-    /// Returns whether the saves have waited longer than a copy normally takes. Every save waits for a while, and
-    /// that must raise no alert.
-    fn is_overdue(&self) -> bool {
-        self.lag.age_s > COPY_BASE_S + self.lag.bytes / COPY_BYTES_PER_S
     }
 }
 
@@ -318,7 +307,9 @@ impl Status {
                     });
                 }
 
-                for Unreplicated { job, node, .. } in unreplicated.iter().filter(|saves| saves.is_overdue()) {
+                for Unreplicated { job, node, .. } in
+                    unreplicated.iter().filter(|saves| saves.lag.is_overdue())
+                {
                     tolerates = 0;
                     // The round is left out, because the log has a line for each new verdict.
                     problems.push(format!("only node {node} has the newest saves of job {job}"));
@@ -397,7 +388,7 @@ mod tests {
         let verdict = |bytes, age_s| {
             let hosts = status(None, "LFF", &[], &[]).hosts;
             let voters = hosts.iter().map(|host| host.node).collect();
-            let lag = Lag { saved_round: 8, age_s, bytes, saves: 8, work_s: 8, stalled_s: None };
+            let lag = Lag { saved_round: 8, age_s, bytes, saves: 8, work_s: 8 };
             let saves =
                 Unreplicated { job: "plates".parse().unwrap(), node: NodeId(2), stored_round: None, lag };
             Status::new(NodeId(1), hosts, &[voters], None, Some(&[]), vec![saves]).verdict

@@ -23,8 +23,10 @@ const MAX_SAVES: usize = 8;
 /// A save that the cluster has refused is sent again after this time, unless somebody waits for it.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Saves count as stalled once no bytes have moved for this long. An election, or a survey of the leader, is shorter.
-const STALL_TIME: Duration = Duration::from_secs(10);
+/// The time that any save may take to be replicated. It covers an election.
+const COPY_BASE_S: u64 = 10;
+/// A larger save may also take as long as it would at this rate, which is that of poor Wi-Fi.
+const COPY_BYTES_PER_S: u64 = 1_000_000;
 
 /// A checkpoint in this host's chunk store that the leader has yet to commit.
 #[derive(Debug, Clone)]
@@ -80,9 +82,16 @@ pub struct Lag {
     /// How long the training program has worked for these saves.
     #[serde(default)]
     pub work_s: u64,
-    /// The time since their replication last moved any bytes. Set only from ten seconds on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stalled_s: Option<u64>,
+}
+
+impl Lag {
+    /// Returns whether the saves have waited longer than a copy normally takes. Every save waits for a while, and
+    /// that must raise no alert.
+    ///
+    /// Only the age counts, because the counters of traffic also move with retransmissions and with other jobs.
+    pub(crate) fn is_overdue(self) -> bool {
+        self.age_s > COPY_BASE_S + self.bytes / COPY_BYTES_PER_S
+    }
 }
 
 #[derive(Debug)]
@@ -113,8 +122,6 @@ pub(super) struct Backlog {
     paused_until: Option<Instant>,
     /// When the work for the next save began.
     working_since: Option<Instant>,
-    /// Since when saves have waited without any progress.
-    idle_since: Option<Instant>,
 }
 
 impl Backlog {
@@ -185,19 +192,7 @@ impl Backlog {
             bytes: Content::of(&oldest.upload.blob).bytes,
             saves: self.saves.iter().map(|save| save.count).sum(),
             work_s: self.saves.iter().map(|save| save.work).sum::<Duration>().as_secs(),
-            stalled_s: self.stall(now).map(|time| time.as_secs()),
         })
-    }
-
-    /// Records whether checkpoint bytes have moved since the last call.
-    pub(super) fn record_progress(&mut self, has_moved_bytes: bool, now: Instant) {
-        let is_idle = !has_moved_bytes && !self.is_empty();
-        self.idle_since = is_idle.then(|| self.idle_since.unwrap_or(now));
-    }
-
-    /// Returns for how long the saves have made no progress, if that is unusually long.
-    pub(super) fn stall(&self, now: Instant) -> Option<Duration> {
-        Some(now - self.idle_since?).filter(|time| *time >= STALL_TIME)
     }
 
     /// Records a `catalog` that the leader has returned.
@@ -325,7 +320,6 @@ impl Backlog {
         self.last_put = catalog.newest().cloned();
         self.learn(catalog);
         self.failure = None;
-        self.idle_since = None;
         self.paused_until = None;
     }
 
@@ -423,7 +417,7 @@ mod tests {
         let mut backlog = after(Retention::default(), [PutOptions::default(); 5], start);
         let catalog = backlog.saves[0].upload.added_to(backlog.catalog.as_ref().unwrap()).unwrap();
         backlog.on_stored(&catalog);
-        let lag = Lag { saved_round: 5, age_s: 8, bytes: 1, saves: 4, work_s: 4, stalled_s: None };
+        let lag = Lag { saved_round: 5, age_s: 8, bytes: 1, saves: 4, work_s: 4 };
         assert_eq!(backlog.lag(start + Duration::from_secs(10)), Some(lag));
 
         let restarted = Backlog::recovered(backlog.uploads().cloned().collect(), start, 60);

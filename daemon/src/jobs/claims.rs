@@ -105,8 +105,8 @@ struct Entry {
     is_failing: bool,
     /// The rounds that the last two puts have returned.
     put_rounds: [Option<u64>; 2],
-    /// Whether the log says that its saves make no progress.
-    is_stalled: bool,
+    /// The round that the log has called overdue, until it says that the replicas have it.
+    overdue_round: Option<u64>,
 }
 
 /// A request of a lease holder.
@@ -140,7 +140,7 @@ impl Entry {
             requests: BTreeMap::new(),
             is_failing: false,
             put_rounds: [None; 2],
-            is_stalled: false,
+            overdue_round: None,
         }
     }
 
@@ -185,21 +185,27 @@ impl Entry {
         Some(format!("{NO_PROGRESS} for {limit:?}{cause}"))
     }
 
-    /// Logs when the replication of the saves stalls, and when it continues.
-    fn watch_saves(&mut self, circumstances: &Circumstances, now: Instant) {
-        let backlog = &mut self.held.backlog;
-        backlog.record_progress(circumstances.has_moved_bytes, now);
-        let stall = backlog.stall(now);
+    /// Logs when the saves become overdue, and when the replicas have caught up.
+    fn watch_saves(&mut self, now: Instant) {
+        let overdue = self.held.backlog.lag(now).filter(|lag| lag.is_overdue());
+        let stored_round = self.held.backlog.stored_round();
 
-        match (std::mem::replace(&mut self.is_stalled, stall.is_some()), stall) {
-            (false, Some(time)) => tracing::warn!(
-                job = %self.job,
-                round = backlog.saved_round(),
-                "a save is only on this host, and its replication has made no progress for {} s; see \
-                 `checkpoint-store status`",
-                time.as_secs()
-            ),
-            (true, None) => tracing::info!(job = %self.job, "the replication of the saves continues"),
+        match (self.overdue_round, overdue) {
+            (None, Some(lag)) => {
+                self.overdue_round = Some(lag.saved_round);
+                tracing::warn!(
+                    job = %self.job,
+                    round = lag.saved_round,
+                    "the replication is overdue: saves have been only on this host for {} s; see \
+                     `checkpoint-store status`",
+                    lag.age_s
+                );
+            }
+            // A larger save that replaces a waiting one gets more time, although nothing has arrived.
+            (Some(round), None) if stored_round >= Some(round) => {
+                self.overdue_round = None;
+                tracing::info!(job = %self.job, round = stored_round, "the replication has caught up");
+            }
             _ => {}
         }
     }
@@ -415,7 +421,7 @@ impl LocalClaims {
     pub(super) fn expire(&self, circumstances: &Circumstances, now: Instant) {
         let State { entries, ended, .. } = &mut *self.state.lock();
         for (id, entry) in entries {
-            entry.watch_saves(circumstances, now);
+            entry.watch_saves(now);
             if let Some(reason) = entry.expiry(circumstances, now) {
                 entry.end(*id, reason, ended);
                 self.changed.notify_one();

@@ -147,11 +147,11 @@ fn output_note(status: &JobStatus) -> Option<String> {
 
 /// Says what the loss of a training program's host would cost now.
 pub(crate) fn unreplicated_note(Unreplicated { job, node, stored_round, lag }: &Unreplicated) -> String {
-    let Lag { saved_round, age_s, stalled_s, .. } = *lag;
-    let stall = stalled_s.map(|time| format!("; no progress for {}", duration(time))).unwrap_or_default();
+    let Lag { saved_round, age_s, .. } = *lag;
+    let overdue = if lag.is_overdue() { " (overdue)" } else { "" };
     let stored = stored_round.map_or("none".into(), |round| format!("round {round}"));
     format!(
-        "lag of {job}: {}; round {saved_round} is only on node {node}, and the replicas have {stored}{stall}",
+        "lag of {job}: {}{overdue}; round {saved_round} is only on node {node}, and the replicas have {stored}",
         duration(age_s)
     )
 }

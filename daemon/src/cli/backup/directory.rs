@@ -208,12 +208,21 @@ pub(super) struct Directory {
     /// The entries that the next commit replaces or removes, and the files that it adds.
     changes: BTreeMap<JobName, Option<Job>>,
     staging: Option<Staging>,
+    /// The size of the checkpoints in `staging`.
+    batched_bytes: u64,
     _lock: Option<File>,
 }
 
 impl Directory {
     fn new(root: &Path, manifest: Manifest, lock: Option<File>) -> Self {
-        Self { root: root.into(), manifest, changes: BTreeMap::new(), staging: None, _lock: lock }
+        Self {
+            root: root.into(),
+            manifest,
+            changes: BTreeMap::new(),
+            staging: None,
+            batched_bytes: 0,
+            _lock: lock,
+        }
     }
 
     /// Opens a backup for reading. It may be on a read-only disk.
@@ -336,8 +345,8 @@ impl Directory {
         Ok(self.staging.insert(staging))
     }
 
-    /// Writes `download` as the copy of `checkpoint`, in place of any damaged one, and verifies it. For a small one,
-    /// the next [commit](Self::commit) completes that.
+    /// Writes `download` as the copy of `checkpoint`, in place of any damaged one, and verifies it. If it joins the
+    /// batch, the next [commit](Self::commit) completes that.
     pub(super) async fn add(
         &mut self,
         job: &JobName,
@@ -348,9 +357,12 @@ impl Directory {
         let (first, index) = self.paths(job, checkpoint);
         let context = || format!("cannot write {}", first.display());
 
-        // A large one is put into place at once, so that a backup that is killed later need not copy it again.
-        let is_large = download.bytes >= BATCH_BYTES;
-        let mut own = is_large.then(|| Staging::new(&self.root)).transpose().with_context(context)?;
+        // A backup that is killed loses its batch. So one that does not fit in is put into place at once.
+        let fits = self.batched_bytes + download.bytes < BATCH_BYTES;
+        if fits {
+            self.batched_bytes += download.bytes;
+        }
+        let mut own = (!fits).then(|| Staging::new(&self.root)).transpose().with_context(context)?;
         let staging = match &mut own {
             Some(own) => own,
             None => self.staging().with_context(context)?,
@@ -389,6 +401,7 @@ impl Directory {
         for (name, job) in &changes {
             job.iter().try_for_each(|job| self.describe_rounds(name, job, written_ms))?;
         }
+        self.batched_bytes = 0;
         if let Some(staging) = self.staging.take() {
             staging.publish(&self.root.join(JOBS))?;
         }
