@@ -213,7 +213,7 @@ fn the_examples_of_each_format_survive_a_failover() {
 fn default_timers_do_not_choke_a_crowded_network() {
     let settings = [
         "raft --nodes 60 --link rate_mbit_per_s=0.15",
-        "ledger --nodes 13 --link rate_mbit_per_s=0.1",
+        "ledger --nodes 12 --link rate_mbit_per_s=0.1,shared_air=true",
         "gossip --nodes 41 --link rate_mbit_per_s=1.5,shared_air=true",
         "chitchat --nodes 30 --link rate_mbit_per_s=1,shared_air=true",
     ];

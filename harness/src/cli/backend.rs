@@ -8,7 +8,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, Args, Command};
 use external::{External, System};
 use replication::backend::Backend;
-use replication::config::{Autopilot, COMMON_OPTIONS, Conditions, Delivery, Description};
+use replication::config::{Autopilot, COMMON_OPTIONS, CommonOptions, Conditions, Delivery, Description};
 use replication::{NodeId, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
@@ -23,6 +23,9 @@ use super::declared::{Given, OptionGroup, arguments};
 /// Default of `--survive`. It is the same for all backends, so that they are compared at equal fault
 /// tolerance.
 const DEFAULT_LOSSES: u64 = 1;
+
+/// Enough steps to find the election timeout for a detection time to the millisecond.
+const DETECTION_STEPS: u32 = 32;
 
 /// The least that a heartbeat takes of the leader's link: its packet, and the acknowledgement of the answer.
 const HEARTBEAT_BYTES: u64 = 170;
@@ -291,14 +294,24 @@ fn timeout_for(
         format!("{low_ms}-{}ms", 2.0 * low_ms)
     };
 
-    let mut first_guess = given.clone();
-    first_guess.push("election-timeout", &range(wanted_ns as f64));
-    let settings = Settings::from_options(backend, conditions, &first_guess)?;
-    let guessed_ns = match mean_detection_ns(&settings, conditions.nodes) {
-        // These settings do not name the external system yet. It gets the timeouts of Raft.
-        0 => first_timeout_ns(wanted_ns, 2 * wanted_ns, conditions.nodes),
-        guessed_ns => guessed_ns,
-    };
-    let factor = wanted_ns as f64 / guessed_ns as f64;
-    Ok(range(factor * wanted_ns as f64))
+    // The heartbeat depends on the timeout, and the detection time on both. Approaching the solution from above
+    // passes no timeout that is too short for a given heartbeat.
+    let mut low_ns = 2.0 * wanted_ns as f64;
+    for _ in 0..DETECTION_STEPS {
+        let mut guess = given.clone();
+        guess.push("election-timeout", &range(low_ns));
+        let settings = Settings::from_options(backend, conditions, &guess)?;
+
+        let CommonOptions { election_timeout, heartbeat_ns, .. } = settings.common;
+        let guessed_ns = match mean_detection_ns(&settings, conditions.nodes) {
+            // These settings do not name the external system yet. It gets the timeouts of Raft.
+            0 => {
+                first_timeout_ns(election_timeout.lo_ns(), election_timeout.hi_ns(), conditions.nodes)
+                    - heartbeat_ns / 2
+            }
+            guessed_ns => guessed_ns,
+        };
+        low_ns -= (guessed_ns as f64 - wanted_ns as f64) / 2.0;
+    }
+    Ok(range(low_ns))
 }

@@ -35,7 +35,7 @@ fn share_at_point(cells: &mut [Cell], backend: Option<&Value>, folder: &Path) {
     // An invalid cell is reported as the user wrote it.
     let with_defaults =
         cells.iter_mut().filter_map(|cell| resolve(&cell.options, folder).map(|own| (cell, own)));
-    let valid = Vec::from_iter(with_defaults);
+    let mut valid = Vec::from_iter(with_defaults);
 
     let compared = valid.iter().filter(|(cell, _)| cell.store.is_compared());
     let compared = Vec::from_iter(compared.map(|(cell, own)| (&cell.options, own)));
@@ -52,15 +52,29 @@ fn share_at_point(cells: &mut [Cell], backend: Option<&Value>, folder: &Path) {
     conditions.retain(|(option, _)| scope_of(option) == Scope::Shared && !common.contains_key(*option));
     conditions.sort_by_key(|(option, _)| (*option != DETECTION, *option == ADAPTIVE_HEARTBEAT));
 
-    for (cell, mut own) in valid {
-        let written = cell.options.clone();
-        for &(option, value) in &conditions {
-            let is_needed = if option == DETECTION { needs_timeouts } else { own.get(option) != Some(value) };
-            if is_needed && !has_chosen(&written, option) {
-                own = adopt(&mut cell.options, option, value, folder).unwrap_or(own);
+    let written = Vec::from_iter(valid.iter().map(|(cell, _)| cell.options.clone()));
+    for (option, value) in conditions {
+        let open = valid.iter_mut().zip(&written).filter(|(_, written)| !has_chosen(written, option));
+        let open = Vec::from_iter(open.map(|(store, _)| store));
+        let value = if option == HEARTBEAT { common_heartbeat(value, &open) } else { value.clone() };
+
+        for (cell, own) in open {
+            let is_needed =
+                if option == DETECTION { needs_timeouts } else { own.get(option) != Some(&value) };
+            if is_needed && let Some(adopted) = adopt(&mut cell.options, option, &value, folder) {
+                *own = adopted;
             }
         }
     }
+}
+
+/// Returns the shortest of `wanted` and the heartbeats that the `stores` choose for the shared detection time. Some
+/// failure detectors need more heartbeats than others, but all can take more.
+fn common_heartbeat(wanted: &str, stores: &[&mut (&mut Cell, Resolved)]) -> String {
+    let detecting =
+        stores.iter().filter(|(cell, own)| cell.store.is_compared() && own.get(DETECTION) != Some("never"));
+    let heartbeats = detecting.filter_map(|(_, own)| own.get(HEARTBEAT)).chain([wanted]);
+    heartbeats.min_by_key(|heartbeat| parse_ns(heartbeat, Bare::Milliseconds).ok()).unwrap_or(wanted).into()
 }
 
 /// Resolves the `common` options for `backend`, or else for the default backend, if it can run them.
@@ -79,15 +93,6 @@ fn level(shared: &mut Resolved, stores: &[(&Options, &Resolved)]) {
             shared.options.remove(option);
             shared.options.extend(limited.get(option).map(|value| (option.into(), value.into())));
         }
-    }
-
-    // Some failure detectors need more heartbeats than others, but all can take more.
-    let detecting = stores.iter().filter(|(_, own)| own.get(DETECTION) != Some("never"));
-    let unchosen =
-        detecting.filter(|(written, _)| !has_chosen(written, HEARTBEAT) && !has_chosen(written, DETECTION));
-    let heartbeats = unchosen.filter_map(|(_, own)| own.get(HEARTBEAT)).chain(shared.get(HEARTBEAT));
-    if let Some(shortest) = heartbeats.min_by_key(|heartbeat| parse_ns(heartbeat, Bare::Milliseconds).ok()) {
-        shared.options.insert(HEARTBEAT.into(), shortest.into());
     }
 }
 

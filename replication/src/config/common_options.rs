@@ -34,8 +34,8 @@ support::declare_options! {
 
         pub heartbeat_ns: u64 = 100 * NS_PER_MS => {
             "heartbeat", Syntax::Value("DURATION"), Milliseconds,
-            "Time between heartbeats or gossip rounds, in ms unless a unit is given [default: 2/5 of the \
-             shortest election timeout, 1/4 with chitchat, at most 2s]"
+            "Time between heartbeats or gossip rounds [default: 0.4 of the shortest election timeout, 0.25 \
+             with chitchat, at most 2s]"
         }
 
         pub adaptive: bool = true => {
@@ -48,7 +48,7 @@ support::declare_options! {
         #[serde(default)]
         pub adaptive_heartbeat: bool = true => {
             "adaptive-heartbeat", Syntax::Switch, Plain,
-            "Slow heartbeats as the network fills [default: on, except with fixed timers]"
+            "Back off as the network fills [default: on, unless timers are given]"
         }
 
         pub fast_failover: bool = false => {

@@ -2,6 +2,7 @@
 //! time. The tests of a single protocol are in its crate.
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
+mod autopilot;
 mod bootstrap;
 mod delivery;
 mod example;

@@ -154,12 +154,17 @@ fn remarks(plan: &Plan) -> Vec<String> {
     }
 }
 
-/// Returns the mean silence after which the first of `nodes` nodes suspects the aggregator, or 0 without failover.
+/// Returns the mean time from the aggregator's crash until the first of `nodes` nodes suspects it, or 0 without failover.
 #[must_use]
 pub fn mean_detection_ns(settings: &Settings, nodes: u64) -> u64 {
     let (low_ns, high_ns) = settings.detection_ns();
     let members: Vec<NodeId> = (1..=nodes.min(super::MAX_SIMULATED_NODES)).map(NodeId).collect();
-    first_timeout_ns(low_ns, high_ns, settings.rules().electorate(&members).len() as u64)
+    let first_ns = first_timeout_ns(low_ns, high_ns, settings.rules().electorate(&members).len() as u64);
+
+    // An election timeout runs from the last heartbeat, which on average was half an interval before the crash.
+    let head_start_ns =
+        if settings.rules().uses_election_timeout() { settings.common.heartbeat_ns / 2 } else { 0 };
+    first_ns.saturating_sub(head_start_ns)
 }
 
 /// Returns the mean of the shortest timeout that the followers among `voters` nodes draw from a range. The least of

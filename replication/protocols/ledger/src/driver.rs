@@ -294,6 +294,10 @@ impl Driver {
             }
         }
 
+        // Without an aggregator, only the votes show how crowded the network is.
+        if !self.node.state().follows {
+            self.node.context.timers.adapt_pace();
+        }
         self.input(Input::TimeoutElapsed(timeout)).await
     }
 

@@ -405,7 +405,7 @@ impl Node {
             let frame = frame.clone();
             self.context.spawn(async move {
                 while Instant::now() < until {
-                    let request = node.context.transport.request(peer, class, frame.clone());
+                    let request = node.context.timers.send_timed(peer, class, frame.clone());
                     let Ok(answer) = tokio::time::timeout_at(until, request).await else { return };
                     match answer {
                         Ok(answer) => {

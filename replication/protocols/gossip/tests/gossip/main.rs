@@ -282,7 +282,7 @@ impl Handler for FalseReplica {
                 Ok(Frame::default())
             }
             // Answer pings. Otherwise the other nodes would suspect this peer and never fetch from it.
-            PING => Ok(Frame::new(0, vec![0, 0])),
+            PING => Ok(Frame::new(0, vec![0, 0, 0])),
             // Answer a fetch with a hand-encoded response. Variant 0 delivers the checkpoint, here with wrong
             // bytes. Variant 2 says that this peer does not have it.
             PULL if self.serves => Ok(Frame::new(0, vec![0]).with_segment(vec![7; CHECKPOINT_BYTES].into())),
@@ -299,7 +299,7 @@ struct StuckReplica;
 impl Handler for StuckReplica {
     async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         match request.tag {
-            PING => Ok(Frame::new(0, vec![0, 0])),
+            PING => Ok(Frame::new(0, vec![0, 0, 0])),
             BLOB_UNDER_WAY => Ok(Frame::new(0, vec![1])),
             _ => std::future::pending().await,
         }

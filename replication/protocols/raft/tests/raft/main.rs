@@ -3,7 +3,6 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
-mod autopilot;
 mod members;
 mod subset;
 
