@@ -142,6 +142,27 @@ class Clients(unittest.TestCase):
         self.assertEqual(self.learned(f"{job} --metric percent")[0][1], "")
         self.assertIn("['f1', 'percent', 'val_acc']", self.harness(f"{job} --client mine.py --metric auc", 1).stderr)
 
+    def test_the_accuracy_is_the_metric_with_the_exact_name_and_is_never_guessed(self) -> None:
+        job = "simulate --nodes 2 --rounds 1"
+        self.write("Client.evaluate = lambda *_: (1.0, 4, {'backtrack_acc_std': 0.01, 'accuracy': 0.5})")
+        self.assertEqual(self.learned(job)[0][1], "0.5")
+
+        self.write("Client.evaluate = lambda *_: (1.0, 4, {'acc_std': 0.01, 'val_acc': 0.5})")
+        error = self.harness(f"{job} --client mine.py", 1).stderr
+        self.assertIn("['acc_std', 'val_acc']; name one with --metric", error)
+
+    def test_a_number_of_examples_must_be_whole_and_not_zero_for_all(self) -> None:
+        job = "simulate --client mine.py --nodes 2 --rounds 1"
+        for changes, expected in [
+            ("Client.evaluate = lambda *_: (40, 0.04, {})", "0.04 as its number of examples, which is not a whole"),
+            ("Client.fit = lambda self, p, config: (p, 0, {})", "every fit() returned 0"),
+        ]:
+            self.write(changes)
+            self.assertIn(expected, self.harness(job, 1).stderr)
+
+        self.write("Client.fit = lambda self, p, config: (p, 2.0 * self.partition, {})")
+        self.harness(job)
+
     def test_a_simulation_starts_python_once_and_the_client_may_print(self) -> None:
         self.write("print('loaded')")
         done = self.harness("simulate --client mine.py --nodes 5 --rounds 2 --json")

@@ -270,6 +270,9 @@ fn an_impossible_comparison_starts_nothing() {
         ("compare --vary =5,6", "expected OPTION=VALUE"),
         ("compare --vary nodes=5,1", "--nodes 1: "),
         ("compare --vary delay_ms=5,far", "delay_ms=far"),
+        ("compare --vary delay-ms=1,5", "did you mean delay_ms?"),
+        ("compare --vary delay_ms=1ms,5ms", "1ms: cannot read \"delay_ms=1ms\"; give each key a number"),
+        ("compare --vary loss=0.1,2", "loss=2: loss 2 is outside"),
         ("compare --vary seed=1,2", "use --seed"),
         ("compare --vary backend=raft,gossip", "backends are compared anyway"),
         ("compare --nodes 5 --vary nodes=5,6", "another argument sets --nodes too"),
@@ -280,6 +283,23 @@ fn an_impossible_comparison_starts_nothing() {
         let error = refused_in_a_line(&words.iter().map(String::as_str).collect::<Vec<_>>());
         assert!(error.contains(expected), "{arguments}: {error}");
     }
+}
+
+#[test]
+fn short_help_names_the_defaults_of_a_simulation() {
+    let help = harness(Path::new("."), &["compare", "-h"]).out;
+    for default in ["100ms; 1m simulated]", "5; 10 simulated]", "6; 10 simulated]"] {
+        assert!(help.contains(default), "{default} in {help}");
+    }
+}
+
+#[test]
+fn ranges_with_the_same_lower_end_are_named_and_not_numbered() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = "--simulate --nodes 3 --rounds 2 --fit-time 1s --parameter-bytes 1kB --repetitions 1";
+    let compared = Compared::run(dir.path(), &format!("raft gossip {job} --vary election-timeout=1-2s,1-5s"));
+    assert!(!compared.text.contains("from 1 s to 1 s"), "{}", compared.text);
+    assert!(!rows(&compared.results.join("report/summary.csv"))[0].contains_key("at_election_timeout_ns"));
 }
 
 #[test]

@@ -292,10 +292,22 @@ fn a_round_waits_for_its_stragglers_until_the_deadline() {
     let round_s = |more: &str| figure(&finished(&format!("{job}{more}")), "/round_ns_median") / SECOND_NS;
     assert_eq!((round_s(""), round_s(" --round-deadline 20s")), (60, 20));
 
+    let message = finished(&format!("{job} --round-deadline 20s"))["message"].to_string();
+    assert!(message.contains("3 of the updates missed --round-deadline"), "{message}");
+
     let dir = tempfile::tempdir().unwrap();
     let words = format!("simulate --seed 1 {job} --round-deadline 5s --min-fit-clients 4");
     let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
     assert!(printed.err.contains("the --fit-time of nodes 4, 5 exceeds --round-deadline"), "{}", printed.err);
+}
+
+#[test]
+fn the_default_deadline_drops_no_worker_on_a_slow_link() {
+    let files =
+        simulated("--nodes 10 --rounds 2 --parameter-bytes 400kB --link rate_mbit_per_s=0.2,shared_air=true");
+    let mut rounds = csv::Reader::from_reader(&files["rounds.csv"][..]);
+    let rows = rounds.deserialize::<BTreeMap<String, String>>().map(Result::unwrap);
+    assert_eq!(Vec::from_iter(rows.map(|row| row["fit_workers"].clone())), ["10", "10"]);
 }
 
 #[test]

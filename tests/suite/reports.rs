@@ -194,6 +194,21 @@ fn single_runs_are_compared_by_job_with_a_warning_if_that_is_unfair() {
 }
 
 #[test]
+fn simulated_runs_that_train_show_their_accuracy_and_no_virtual_date() {
+    let dir = tempfile::tempdir().unwrap();
+    for lr in ["0.03", "0.001"] {
+        let data = "--examples-per-node 32 --test-examples-per-node 4";
+        let line = format!("simulate --nodes 2 --rounds 1 {data} --lr {lr} --out runs");
+        let (code, _, error) = harness(dir.path(), &line.split(' ').collect::<Vec<_>>());
+        assert_eq!(code, 0, "{error}");
+    }
+
+    let files = report(dir.path(), "out", &[dir.path().join("runs").to_str().unwrap()]);
+    let markdown = String::from_utf8_lossy(&files["report.md"]);
+    assert!(markdown.contains("below it accuracy") && !markdown.contains("1970-"), "{markdown}");
+}
+
+#[test]
 fn folders_of_one_experiment_have_figures_of_their_own() {
     let dir = tempfile::tempdir().unwrap();
     let again = copy(dir.path(), "traffic", "again", "", |text| text);

@@ -62,11 +62,12 @@ impl Axis {
     }
 
     pub(crate) fn distinct_values(&self) -> usize {
-        BTreeSet::from_iter(self.values.iter().map(|value| value.to_bits())).len()
+        count_distinct(&self.values)
     }
 }
 
-/// Returns a number for each of `texts`, if they differ only in one part, and that is a number of one unit.
+/// Returns a number for each of `texts`, if they differ only in one part, and that is a number of one unit. Different
+/// texts must give different numbers, which ranges with the same lower end do not.
 fn numbers(texts: &[String]) -> Option<(Unit, Vec<f64>)> {
     let parts = Vec::from_iter(texts.iter().map(|text| Vec::from_iter(text.split(SEPARATORS))));
     let longest = parts.iter().map(Vec::len).max()?;
@@ -75,7 +76,13 @@ fn numbers(texts: &[String]) -> Option<(Unit, Vec<f64>)> {
 
     let numbers: Vec<(Unit, f64)> = parts.iter().map(|it| number(it.get(at)?)).collect::<Option<_>>()?;
     let (unit, _) = numbers[0];
-    numbers.iter().all(|(own, _)| *own == unit).then(|| (unit, numbers.iter().map(|(_, it)| *it).collect()))
+    let has_one_unit = numbers.iter().all(|(own, _)| *own == unit);
+    let values = Vec::from_iter(numbers.iter().map(|(_, value)| *value));
+    (has_one_unit && count_distinct(&values) == BTreeSet::from_iter(texts).len()).then_some((unit, values))
+}
+
+fn count_distinct(values: &[f64]) -> usize {
+    BTreeSet::from_iter(values.iter().map(|value| value.to_bits())).len()
 }
 
 /// A range counts as its lower end.

@@ -14,7 +14,7 @@ use crate::scan::Scan;
 use crate::study::{Elections, Experiment, Provenance, Trial};
 use crate::{differences, figures, headline, tables, validation, verdict};
 
-/// Unless the experiment chooses, its overview shows the first two of these that each point measured.
+/// Unless the experiment chooses, its overview shows the first two of these that each point measured, and the accuracy.
 const OVERVIEW_METRICS: [Metric; 5] =
     [Metric::TimeAdded, Metric::BytesPerRound, Metric::Put, Metric::Requests, Metric::LatencyP99];
 /// The reason for a failure can list the state of every node. trials.csv has all of it.
@@ -278,7 +278,8 @@ fn default_metrics(sweeps: &[Sweep]) -> Vec<Metric> {
         let measured = OVERVIEW_METRICS.into_iter().filter(|metric| comparison.has(*metric));
         chosen.extend(measured.take(2));
     }
-    OVERVIEW_METRICS.into_iter().filter(|metric| chosen.contains(metric)).collect()
+    let accuracy = tables::measured(&[Metric::Accuracy], sweeps);
+    OVERVIEW_METRICS.into_iter().filter(|metric| chosen.contains(metric)).chain(accuracy).collect()
 }
 
 fn description(definition: &Definition) -> Option<Block> {
@@ -373,5 +374,6 @@ fn source_warnings(sources: &[Provenance]) -> Vec<Block> {
 }
 
 fn source(Provenance { folder, started_utc, command, program, machine, .. }: &Provenance) -> Block {
-    Block::Note(format!("`{folder}`, {started_utc}: `{command}`. {program}; {machine}."))
+    let date = started_utc.as_ref().map(|date| format!(", {date}")).unwrap_or_default();
+    Block::Note(format!("`{folder}`{date}: `{command}`. {program}; {machine}."))
 }

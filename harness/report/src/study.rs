@@ -93,7 +93,8 @@ pub struct Provenance {
     /// The last two components of the results folder's path.
     pub folder: String,
     pub command: String,
-    pub started_utc: String,
+    /// `None` for a simulated run, whose clock starts in 1970.
+    pub started_utc: Option<String>,
     /// Version, revision and build of the program.
     pub program: String,
     /// Description of the machine that ran the trials, such as its processor and kernel.

@@ -10,7 +10,7 @@ use schema::exit::Usage;
 use schema::fault::replay::{self, Replay};
 use schema::inventory::Inventory;
 use schema::link::{self, Link, Topology};
-use schema::plan::options::federated::set_model_size;
+use schema::plan::options::federated::default_deadline_ms;
 use schema::plan::{self, Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 use schema::resources::Override;
 use schema::units::show_ns;
@@ -92,8 +92,7 @@ impl RunArgs {
             plan::validate_nodes(self.nodes(), placement)?;
             let partitions = (self.nodes() + self.newcomers()) as usize;
             let seed = self.cluster.seed.unwrap_or(random_seed);
-            let bytes = model_bytes(ClientSpec { client, placement, partitions, seed })?;
-            set_model_size(job, bytes, given, self.nodes());
+            job.parameter_bytes = model_bytes(ClientSpec { client, placement, partitions, seed })?;
         }
         self.trial_of(workload, random_seed).map_err(|error| self.blame_trace(error))
     }
@@ -109,6 +108,12 @@ impl RunArgs {
         let spares = self.spares(&durability);
         let members = cluster.members(inventory.as_ref(), self.member_count(spares)?)?;
         let link = cluster.link.as_deref().map_or(Ok(Link::default()), link::load)?;
+        let topology = cluster.topology.as_deref().map(Topology::load).transpose()?;
+        if let WorkloadPlan::Federated(job) = &mut workload
+            && !self.workload.options.values.contains("round-deadline")
+        {
+            job.round_deadline_ms = default_deadline_ms(job, self.nodes(), &link, topology.as_ref())?;
+        }
 
         let plan = Plan {
             backend: cluster.store.to_settings(self.nodes(), &link, &workload)?,
@@ -121,7 +126,7 @@ impl RunArgs {
             learning_port: cluster.ports.learning_port,
             replication_port: cluster.ports.replication_port,
             link,
-            topology: cluster.topology.as_deref().map(Topology::load).transpose()?,
+            topology,
             shuffle_ids: cluster.shuffle_ids,
             capture: cluster.capture,
             disk: None,

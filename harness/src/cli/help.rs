@@ -125,7 +125,7 @@ static COMPARE: Help = Help {
         ("app", "Run this Flower app"),
         ("nodes", "Number of nodes"),
         ROUNDS,
-        ("fit-time", "Training time per round"),
+        ("fit-time", "Training time"),
         ("fraction-train", "Share of workers per round"),
         ("survive", "Nodes that fail at once"),
         ("durability", "Where stores are kept"),
@@ -264,10 +264,15 @@ fn long_help(argument: &Arg) -> String {
     text
 }
 
-/// Returns the default that `long_help` states, if it begins with a plain value.
-fn plain_default(long_help: &str) -> Option<&str> {
+/// Returns the default that `long_help` states, if it begins with a plain value, and that of a simulation.
+fn plain_default(long_help: &str) -> Option<String> {
     let (_, rest) = long_help.split_once(DEFAULT_PREFIX)?;
-    rest.split([']', ';', ',']).next().filter(|value| !value.contains(' '))
+    let mut cases = rest.split(']').next()?.split([';', ',']);
+    let usual = cases.next().filter(|value| !value.contains(' '))?;
+    Some(match cases.find_map(|case| case.strip_suffix(" in a simulation")) {
+        Some(simulated) => format!("{usual}; {} simulated", simulated.trim()),
+        None => usual.into(),
+    })
 }
 
 impl Help {

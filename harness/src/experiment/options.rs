@@ -49,8 +49,8 @@ pub(crate) fn validate(options: &Options, folder: &Path) -> Result<Validated, Us
 
 /// Returns an error that suggests the nearest name, if one of `options` does not exist.
 pub(super) fn misspelled(options: &Options) -> Option<Usage> {
-    let known = run_options();
-    let unknown = options.keys().find(|option| !known.contains(option) && !link::is_key(option))?;
+    let known = [run_options(), link::keys()].concat();
+    let unknown = options.keys().find(|option| !known.contains(option))?;
     let nearest = known.iter().min_by_key(|known| strsim::damerau_levenshtein(unknown, known))?;
     Some(Usage(format!("{unknown}: unknown option of `harness run`; did you mean {nearest}?")))
 }

@@ -132,13 +132,31 @@ def unpack(result: Any, method: str, first: str) -> tuple[Any, int, Message]:
         raise Mistake(f"{method}() must return {first}, the number of examples, and a dict of metrics")
     if not (isinstance(result[1], (int, float, np.number)) and 0 <= result[1] < MAX_EXAMPLES):
         raise Mistake(f"{method}() returned {result[1]!r} as its number of examples")
+    if result[1] % 1:
+        raise Mistake(
+            f"{method}() returned {result[1]} as its number of examples, which is not a whole number; "
+            f"return {first} first, and the number of examples second"
+        )
     return result[0], int(result[1]), result[2]
 
 
-def find_metric(metrics: Message, name: str | None, fragment: str) -> Any:
-    """Returns the metric `name`, or else the first that has `fragment` in its name."""
+def metrics_like(metrics: Message, names: list[str], fragment: str) -> list[str]:
+    """Returns the key that is the first of `names`, or else all that contain `fragment`. Ignores case."""
+    exact = [key for name in names for key in metrics if str(key).lower() == name]
+    return exact[:1] or [key for key in metrics if fragment in str(key).lower()]
+
+
+def find_loss(metrics: Message) -> Any:
+    keys = metrics_like(metrics, ["loss", "train_loss"], "loss")
+    return metrics[keys[0]] if keys else None
+
+
+def find_accuracy(metrics: Message, name: str | None) -> Any:
     if name is None:
-        return next((value for key, value in metrics.items() if fragment in str(key).lower()), None)
+        keys = metrics_like(metrics, ["accuracy", "acc"], "acc")
+        if len(keys) > 1:
+            raise Mistake(f"evaluate() returned several metrics like an accuracy, {keys}; name one with --metric")
+        return metrics[keys[0]] if keys else None
     if name not in metrics:
         raise Mistake(f"evaluate() returned the metrics {list(metrics)}; name one of them with --metric")
     return metrics[name]
@@ -198,7 +216,7 @@ class Job:
 
         result = self.workers[partition].fit(self.layout.decode(parameters), config)
         trained, examples, metrics = unpack(result, "fit", "the parameters")
-        loss = weighted_mean([(examples, find_metric(metrics, None, "loss"))])
+        loss = weighted_mean([(examples, find_loss(metrics))])
         return {"examples": examples, "loss": loss}, self.layout.encode(as_arrays(trained, "fit"), "fit")
 
     def evaluate(self, request: Message, parameters: Any) -> Reply:
@@ -214,7 +232,7 @@ class Job:
             loss, examples, metrics = unpack(result, "evaluate", "the loss")
             if examples:
                 losses.append((examples, loss))
-                accuracies.append((examples, find_metric(metrics, self.metric, "acc")))
+                accuracies.append((examples, find_accuracy(metrics, self.metric)))
 
         examples = sum(weight for weight, _ in losses)
         return {"examples": examples, "loss": weighted_mean(losses), "accuracy": weighted_mean(accuracies)}, []

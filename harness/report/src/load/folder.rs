@@ -113,10 +113,11 @@ impl Folder {
             _ => describe_machine(&manifest["machine"]),
         };
 
+        let started_utc = text(&manifest["started_utc"]);
         Provenance {
             folder: folder_name(&self.dir),
             command: text(&manifest["command"]).into(),
-            started_utc: text(&manifest["started_utc"]).into(),
+            started_utc: (!started_utc.starts_with("1970-")).then(|| started_utc.into()),
             program: describe_program(&manifest["program"]),
             machine,
             debug_build: manifest["program"]["debug_build"] == true,

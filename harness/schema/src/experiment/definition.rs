@@ -111,8 +111,12 @@ impl Definition {
     /// # Errors
     /// Returns the first syntax error or unknown key, or the error of [`check`](Self::check).
     pub fn parse(text: &str, origin: impl Display) -> Result<Self, Usage> {
-        let mut definition: Self =
-            common::text::parse_toml(text).map_err(|problem| Usage(format!("{origin}: {problem}")))?;
+        let mut definition: Self = common::text::parse_toml(text).map_err(|mut problem| {
+            if problem.ends_with("map, expected a sequence") {
+                problem += "; each entry of a list needs double brackets, as in [[settings]] or [[stores]]";
+            }
+            Usage(format!("{origin}: {problem}"))
+        })?;
 
         let checked = definition.inherit().and_then(|()| definition.check());
         checked.map_err(|error| Usage(format!("{origin}: {error}")))?;

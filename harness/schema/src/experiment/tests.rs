@@ -117,6 +117,12 @@ fn mistakes_are_named_with_their_file() {
 }
 
 #[test]
+fn a_list_in_single_brackets_is_explained() {
+    let error = Definition::parse("name = 'x'\n[settings]\nname = 'a'", "file.toml").unwrap_err().to_string();
+    assert!(error.contains("line 2") && error.contains("[[settings]]"), "{error}");
+}
+
+#[test]
 fn a_trial_on_a_throttled_board_is_not_valid() {
     for (throttled_nodes, valid) in [(0, true), (1, false)] {
         let summary = json!({ "valid": true, "throttled_nodes": throttled_nodes });

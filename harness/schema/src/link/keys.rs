@@ -8,12 +8,19 @@ use toml::{Table, Value};
 use super::{Link, is_file, load};
 use crate::exit::Usage;
 
+/// Returns the keys that a link's file may have.
+#[must_use]
+pub fn keys() -> Vec<String> {
+    // serde lists them, each in backticks, when it refuses another one.
+    let refusal = Link::deserialize(Table::from_iter([("?".to_owned(), Value::Boolean(true))])).err();
+    let message = refusal.as_ref().map_or("", |error| error.message());
+    message.split('`').skip(3).step_by(2).map(String::from).collect()
+}
+
 /// Returns whether a link's file may have the key `name`.
 #[must_use]
 pub fn is_key(name: &str) -> bool {
-    // No key takes a list, so a known one fails for another reason.
-    let table = Table::from_iter([(name.to_owned(), Value::Array(Vec::new()))]);
-    Link::deserialize(table).is_err_and(|error| !error.message().starts_with("unknown field"))
+    keys().iter().any(|key| key == name)
 }
 
 /// Moves the link keys among `options` into the option `link`, where they replace those of its profile or file.

@@ -44,7 +44,7 @@ use serde::{Deserialize, Serialize};
 use transport::quic::impair::Impairment;
 use transport::route::Trace;
 
-pub use self::keys::{fold_keys, is_key};
+pub use self::keys::{fold_keys, is_key, keys};
 pub use self::kind::LinkKind;
 pub use self::mesh::{Hop, RadioLink, neighbours};
 pub use self::topology::{Shape, Topology, parse as parse_topology};
@@ -391,6 +391,29 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
     Err(Usage::option("--link", name, line.unwrap_or_default() + &problem, "correct it"))
 }
 
+/// Parses `KEY=VALUE,...`. Its errors name no line, because there is no file.
+fn parse_settings(text: &str) -> Result<Link, Usage> {
+    let refuse = |problem: &str, remedy| Usage::option("--link", text, problem, remedy);
+    let mut lines = Vec::new();
+    for setting in text.split(',') {
+        let line = match setting.split_once("_trace=") {
+            Some((key, file)) if !file.starts_with('"') => format!("{key}_trace={}", toml::Value::from(file)),
+            _ => setting.to_owned(),
+        };
+        if line.parse::<toml::Table>().is_err() {
+            let remedy = "give each key a number without a unit, or true or false, as in delay_ms=5";
+            return Err(refuse(&format!("cannot read {}", input::quoted(setting)), remedy));
+        }
+        lines.push(line);
+    }
+
+    let link: Link = parse_toml(&lines.join("\n")).map_err(|located| {
+        let problem = located.split_once(": ").map_or(&*located, |(_line, problem)| problem);
+        refuse(problem, "see `harness docs networks`")
+    })?;
+    link.contradiction().map_or(Ok(link), |problem| Err(refuse(&problem, "correct it")))
+}
+
 /// Returns whether `name` is the path of a profile or a trace, relative to `folder`.
 #[must_use]
 pub fn is_file(name: &str, folder: &Path) -> bool {
@@ -459,11 +482,7 @@ pub fn load(name: &str) -> Result<Link, Usage> {
     } else if path.is_file() {
         Ok(of_trace(path))
     } else if name.contains('=') {
-        let quoted = |setting: &str| match setting.split_once("_trace=") {
-            Some((key, file)) if !file.starts_with('"') => format!("{key}_trace={}", toml::Value::from(file)),
-            _ => setting.to_owned(),
-        };
-        parse(name, &name.split(',').map(quoted).collect::<Vec<_>>().join("\n"))
+        parse_settings(name)
     } else {
         Err(refuse("no such profile or file".into()))
     }

@@ -121,6 +121,13 @@ impl Topology {
     pub fn is_mesh(&self) -> bool {
         matches!(self.shape, Shape::Mesh(_))
     }
+
+    /// Returns the lowest rate that a link of a mesh states, or infinity if none does.
+    #[must_use]
+    pub fn slowest_bits_per_s(&self) -> f64 {
+        let Shape::Mesh(links) = &self.shape else { return f64::INFINITY };
+        links.iter().filter_map(|link| link.rate_mbit_per_s).fold(f64::INFINITY, f64::min) * 1e6
+    }
 }
 
 /// Parses the text of a topology file: either a mesh in JSON, or round-trip times with one `[NAME]` section

@@ -103,6 +103,8 @@ pub(crate) struct Federated {
     before_fault: Option<Totals>,
     /// For each round, the time from its averaging until its checkpoint was acknowledged.
     unsafe_ns: Vec<u64>,
+    /// Number of updates that rounds went without, because of their deadline.
+    late_updates: u64,
     history: History,
     curve: Curve,
     /// `None` if nothing is trained, or a Flower app evaluates its model itself.
@@ -158,6 +160,9 @@ impl Workload for Federated {
         let mut message = describe_ending(run, &self.job, ending);
         if let lost @ 1.. = self.history.reported_losses() {
             message += &format!("; the job lost {lost} of its checkpoints with all their holders");
+        }
+        if let late @ 1.. = self.late_updates {
+            message += &format!("; {late} of the updates missed --round-deadline");
         }
 
         let completion = self.final_completion(run);
@@ -246,6 +251,7 @@ impl Federated {
             awaited_totals: None,
             before_fault: None,
             unsafe_ns: Vec::new(),
+            late_updates: 0,
             history: History::default(),
             curve: Curve::default(),
             evaluation: None,
@@ -419,6 +425,17 @@ impl Federated {
             }
             NodeEvent::Federated(Event::CheckpointPut { id, .. }) if id.slot.is_state() => {
                 self.history.put(*id)
+            }
+            NodeEvent::Federated(Event::WorkerFailed { reason, .. }) if reason.ends_with("deadline") => {
+                self.late_updates += 1;
+            }
+            NodeEvent::Federated(Event::RoundFinished {
+                round, fit_workers: 1.., fit_examples: 0, ..
+            }) if self.job.client.is_some() => {
+                return Ok(Some(Ending::Failed(format!(
+                    "round {round}: every fit() returned 0 as its number of examples, so no update has a weight in \
+                     the average; return the size of the training set"
+                ))));
             }
             NodeEvent::Store(StoreEvent::AcknowledgedLate { id }) => self.history.late_put(*id),
             NodeEvent::Store(StoreEvent::CheckpointLost { id }) => self.history.report_loss(*id),

@@ -7,12 +7,15 @@ use workloads::federated::{Config, EngineKind, Profile};
 
 use super::scope::{Exceptions, Scope};
 use crate::exit::Usage;
+use crate::link::{Link, Topology};
 use crate::plan::workload::federated::check_client;
 use crate::plan::{PlacementKind, workers_of};
 use crate::units::{Bare, MAX_DURATION, NS_PER_MS, parse_bytes, parse_ns};
 
 /// Assumed total throughput of a slow network (1 MB/s), for the default `--round-deadline`.
-const SLOWEST_BYTES_PER_MS: u64 = 1000;
+const SLOWEST_BYTES_PER_MS: f64 = 1000.0;
+/// The share of a link that a round can count on. Headers, retransmissions, relaying and the store take the rest.
+const USABLE_LINK_SHARE: f64 = 1.0 / 3.0;
 
 /// The options that matter only if the model is really trained.
 pub const TRAINING_OPTIONS: [&str; 10] = [
@@ -76,8 +79,8 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         OptionSpec {
             name: "metric",
             syntax: Syntax::Value("NAME"),
-            about: "The client's evaluation metric to report as its accuracy, a share from 0 to 1 [default: the first \
-                    with acc in its name]",
+            about: "The client's evaluation metric to report as its accuracy, a share from 0 to 1 [default: accuracy, \
+                    acc, or the only one like them]",
             set: |job, text| parse(text).map(|name| job.client.get_or_insert_default().metric = Some(name)),
             get: |job| optional(job.client.as_ref().and_then(|client| client.metric.as_ref())),
         },
@@ -113,8 +116,8 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
         OptionSpec {
             name: "round-deadline",
             syntax: Syntax::Value("DURATION"),
-            about: "How long a round waits for slow workers [default: 120s, or its transfers at 1 MB/s if \
-                    longer, plus the longest --fit-time]",
+            about: "When to drop late workers, if --min-fit-clients are done by then [default: 120s, or more to \
+                    suit the model, --link and --fit-time]",
             set: |job, text| parse_ns(text, Bare::Seconds).map(|ns| job.round_deadline_ms = ns / NS_PER_MS),
             get: |job| one(format!("{}ms", job.round_deadline_ms)),
         },
@@ -235,8 +238,8 @@ pub static OPTIONS: OptionTable<Config> = OptionTable {
     ],
 };
 
-/// Returns the job that the `given` options describe for `nodes` nodes. The size of a client's model is left to
-/// [`set_model_size`].
+/// Returns the job that the `given` options describe for `nodes` nodes. The caller adds the size of a client's model,
+/// and then the [default deadline](default_deadline_ms).
 ///
 /// # Errors
 /// A value cannot be parsed, or would have no effect.
@@ -262,24 +265,28 @@ pub fn settings(given: &OptionValues, nodes: u64, placement: PlacementKind) -> R
     if !given.contains("min-fit-clients") {
         job.min_fit_clients = job.sample_size(workers as usize).div_ceil(2) as u32;
     }
-    if !given.contains("round-deadline") {
-        job.round_deadline_ms = default_deadline_ms(&job, nodes);
-    }
     Ok(job)
 }
 
-/// Sets the size of the model, and the defaults that depend on it. The other arguments are those of [`settings`].
-pub fn set_model_size(job: &mut Config, model_bytes: u64, given: &OptionValues, nodes: u64) {
-    job.parameter_bytes = model_bytes;
-    if !given.contains("round-deadline") {
-        job.round_deadline_ms = default_deadline_ms(job, nodes);
-    }
-}
+/// Returns a round deadline that drops no healthy worker, even if all transfers pass the slowest link in turn.
+///
+/// # Errors
+/// If a trace of `link` cannot be read.
+pub fn default_deadline_ms(
+    job: &Config,
+    nodes: u64,
+    link: &Link,
+    topology: Option<&Topology>,
+) -> Result<u64, Usage> {
+    let traces = link.traces()?;
+    let traced = traces.iter().flatten().map(|trace| trace.mean_bytes_per_s() as f64 * 8.0);
+    let radios = topology.map(Topology::slowest_bits_per_s);
+    let bits_per_s = traced.chain(radios).fold(link.slowest_bits_per_s(), f64::min);
+    let bytes_per_ms = (bits_per_s / 8e3 * USABLE_LINK_SHARE).min(SLOWEST_BYTES_PER_MS);
 
-fn default_deadline_ms(job: &Config, nodes: u64) -> u64 {
     let round_bytes = job.parameter_bytes.saturating_mul(2).saturating_mul(nodes.saturating_sub(1));
-    let waiting_ms = Config::default().round_deadline_ms.max(round_bytes / SLOWEST_BYTES_PER_MS);
-    waiting_ms.saturating_add(job.fit_time.longest_ms()).min(MAX_DURATION.as_millis() as u64)
+    let waiting_ms = Config::default().round_deadline_ms.max((round_bytes as f64 / bytes_per_ms) as u64);
+    Ok(waiting_ms.saturating_add(job.fit_time.longest_ms()).min(MAX_DURATION.as_millis() as u64))
 }
 
 fn check_without_client(given: &OptionValues) -> Result<(), Usage> {
