@@ -213,7 +213,7 @@ fn the_examples_of_each_format_survive_a_failover() {
 fn default_timers_do_not_choke_a_crowded_network() {
     let settings = [
         "raft --nodes 60 --link rate_mbit_per_s=0.15",
-        "ledger --nodes 12 --link rate_mbit_per_s=0.1,shared_air=true",
+        "ledger --nodes 13 --link rate_mbit_per_s=0.1",
         "gossip --nodes 41 --link rate_mbit_per_s=1.5,shared_air=true",
         "chitchat --nodes 30 --link rate_mbit_per_s=1,shared_air=true",
     ];
@@ -225,6 +225,15 @@ fn default_timers_do_not_choke_a_crowded_network() {
         let patient_ns = figure(&finished(&format!("{job} --election-timeout 30s-60s")), "/elapsed_ns");
         assert!(2 * default_ns <= 3 * patient_ns, "{setting}: {default_ns} and {patient_ns} ns");
     });
+}
+
+/// Before the first aggregator there are no heartbeats, so the votes themselves must slow the timers.
+#[test]
+fn a_ledger_elects_its_first_aggregator_although_the_votes_fill_the_channel() {
+    let job =
+        "--backend ledger --nodes 12 --fraction-train 0.2 --rounds 1 --fit-time 5s --parameter-bytes 20kB";
+    let summary = finished(&format!("{job} --link rate_mbit_per_s=0.1,shared_air=true"));
+    assert_eq!(figure(&summary, "/rounds_finished"), 1);
 }
 
 #[test]

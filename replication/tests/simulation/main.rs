@@ -196,7 +196,8 @@ macro_rules! simulated_failures {
             #[test]
             fn is_not_safe_from_a_byzantine_node() {
                 let test = concat!(stringify!($name), "::is_not_safe_from_a_byzantine_node");
-                shows_violation(test, Kinds::ByzantineLeader, 0..40, $backend);
+                // The search ends at the first violation. If only digests are logged, one schedule in twenty has one.
+                shows_violation(test, Kinds::ByzantineLeader, 0..400, $backend);
             }
         }
     };
