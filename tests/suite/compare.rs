@@ -79,7 +79,9 @@ fn a_store_has_options_of_its_own_and_the_model_has_the_size_of_a_file() {
 
     compared.assert_says("raft 1 3/3 4");
     compared.assert_says("1 3/3 1");
-    compared.assert_says("% less than raft, and");
+    // The saving in time comes first if it is clear too.
+    let (_, saving) = compared.text.rsplit_once(" sends ").unwrap();
+    assert!(saving.split_once(' ').unwrap().1.starts_with("% less"), "{}", compared.text);
     compared.assert_says("It survives 1 failure instead of 4.");
     assert!(compared.trials().iter().all(|row| row["parameter_bytes"] == "300004"));
 }

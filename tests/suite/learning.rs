@@ -82,8 +82,8 @@ fn every_accuracy_on_synthetic_data_says_so() {
     assert_eq!(harness(dir.path(), &["report", "runs", "--out", "report"]).code, 0);
     let read = |name: &str| std::fs::read_to_string(dir.path().join("report").join(name)).unwrap();
     assert!(read("summary.csv").contains(",accuracy (synthetic),"));
-    assert!(read("report.md").contains("Accuracy (synthetic) against time"));
-    assert!(read("index.html").contains("Accuracy (synthetic) against time"));
+    assert!(read("report.md").contains("the accuracy (synthetic) grow with time"));
+    assert!(read("index.html").contains("the accuracy (synthetic) grow with time"));
     assert!(read("details.html").contains("% (synthetic)"));
 
     let scan = "compare raft gossip --simulate --vary nodes=3,4 --rounds 1 --repetitions 1 --out scan \

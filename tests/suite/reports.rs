@@ -79,7 +79,7 @@ fn a_report_replaces_an_earlier_one_and_keeps_all_other_files() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join(out);
         let earlier = report(dir.path(), out, &GOLDEN);
-        let copied = String::from_utf8(earlier["figures/recovery-stages.svg"].clone()).unwrap();
+        let copied = String::from_utf8(earlier["figures/recovery-reelection.svg"].clone()).unwrap();
         let names = ["chapter.tex", ".git/HEAD", "figures/shelf.png", "figures/copy.svg"];
         let checks = names.map(|name| users_file(folder.join(name), copied.clone()));
 
@@ -92,7 +92,7 @@ fn a_report_replaces_an_earlier_one_and_keeps_all_other_files() {
 
 #[test]
 fn a_report_writes_nothing_if_a_file_of_the_user_is_in_its_way() {
-    for name in ["report.md", "index.html", "summary.csv", "figures/recovery-stages.svg"] {
+    for name in ["report.md", "index.html", "summary.csv", "figures/recovery-reelection.svg"] {
         let dir = tempfile::tempdir().unwrap();
         let is_unchanged = users_file(dir.path().join(name), "mine".into());
         let expected = format!("--out .: its {name} was not written by `harness report`");
@@ -135,14 +135,16 @@ fn the_pages_are_well_formed_and_self_contained() {
     let dir = tempfile::tempdir().unwrap();
     let files = report(dir.path(), "out", &GOLDEN);
     let ids = &checked_figures(&files, "index.html") | &checked_figures(&files, "details.html");
-    for expected in
-        ["recovery-reelection", "recovery-stages", "recovery-learning", "traffic-traffic", "elections"]
-    {
+    for expected in ["recovery-reelection", "recovery-learning", "traffic-traffic", "elections"] {
         assert!(ids.contains(expected), "{expected} is missing in {ids:?}");
     }
     for id in &ids {
         let svg = std::str::from_utf8(&files[&format!("figures/{id}.svg")]).unwrap();
         assert_eq!(Document::parse(svg).unwrap().root_element().tag_name().name(), "svg");
+
+        let link = format!("href=\"figures/{id}.csv\"");
+        let has_link = |page: &str| String::from_utf8_lossy(&files[page]).contains(&link);
+        assert!(has_link("index.html") || has_link("details.html"), "{id}");
 
         let points = crate::rows(&dir.path().join(format!("out/figures/{id}.csv")));
         assert!(points.len() > 1 && points.iter().all(|row| row["value"].parse::<f64>().is_ok()), "{id}");
@@ -186,7 +188,7 @@ fn single_runs_are_compared_by_job_with_a_warning_if_that_is_unfair() {
     for part in [
         "| gossip | raft |",
         "| Runs: nodes 4 |",
-        "Results by nodes",
+        "How do the stores compare by nodes?",
         "`--payload` is digest for gossip, but inline for raft",
     ] {
         assert!(markdown.contains(part), "{part} in {markdown}");
@@ -367,6 +369,26 @@ fn an_entry_of_a_legend_hides_its_series_and_shows_it_again() {
         let [before, without, again] = [0, 1, 2].map(|index| counts[index].as_u64().unwrap());
         assert!(without < before && again == before, "{counts}");
     }
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn a_table_keeps_its_row_names_in_view_when_it_is_scrolled() {
+    let dir = tempfile::tempdir().unwrap();
+    report(dir.path(), "out", &GOLDEN);
+    let profile = tempfile::tempdir().unwrap();
+    let address = format!("file://{}", dir.path().join("out/index.html").display());
+    let mut page = Browser::open(&address, profile.path());
+    wait_for("the page", || page.evaluate("!!document.querySelector('script')").as_bool()?.then_some(()));
+
+    let script = "(() => {
+        document.body.style.width = '390px';
+        const frame = document.querySelector('.scroll:has(table)');
+        frame.scrollLeft = 150;
+        const left = element => element.getBoundingClientRect().left;
+        return [frame.scrollLeft, Math.round(left(frame.querySelector('td')) - left(frame))];
+    })()";
+    assert_eq!(page.evaluate(script), serde_json::json!([150, 0]));
 }
 
 #[test]

@@ -61,8 +61,17 @@ impl Axis {
         format!("{}{name}", value / size)
     }
 
-    pub(crate) fn distinct_values(&self) -> usize {
-        count_distinct(&self.values)
+    /// Returns what follows a value, as in `20 nodes`.
+    pub(crate) fn noun(&self) -> &str {
+        if self.option == "rate_mbit_per_s" { "Mbit/s" } else { &self.name }
+    }
+
+    /// Returns each value once, in ascending order.
+    pub(crate) fn sorted_values(&self) -> Vec<f64> {
+        let mut values = self.values.clone();
+        values.sort_by(f64::total_cmp);
+        values.dedup();
+        values
     }
 }
 

@@ -17,6 +17,12 @@ pub enum Block {
     Figure(Figure),
 }
 
+impl Block {
+    pub(crate) fn is_same_figure(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Figure(a), Self::Figure(b)) if a.id == b.id)
+    }
+}
+
 /// A table of text. A cell may have several lines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {

@@ -9,7 +9,8 @@ use schema::plan::Resolved;
 use stats::Interval;
 
 use crate::axis::Axis;
-use crate::metric::{Unit, describe, measure};
+use crate::metric::{Unit, counts_jobs, describe, measure};
+use crate::palette::Palette;
 use crate::study::{Experiment, Trial};
 
 /// Follows a simulated result that real processes do not confirm.
@@ -22,6 +23,7 @@ pub(crate) struct Sweep<'a> {
     pub(crate) comparisons: Vec<Comparison<'a>>,
     /// The scanned options whose values are numbers.
     pub(crate) axes: Vec<Axis>,
+    pub(crate) palette: Palette<'a>,
 }
 
 /// The results of all stores at one point.
@@ -65,7 +67,7 @@ impl<'a> Sweep<'a> {
                 cell.coordinates = axes.iter().map(|axis| (axis.column(), axis.values[index])).collect();
             }
         }
-        Self { setting, comparisons, axes }
+        Self { setting, comparisons, axes, palette: Palette::of(experiment) }
     }
 
     /// Returns the settings of `experiment` that have results.
@@ -235,14 +237,15 @@ impl Cell<'_> {
         })
     }
 
-    /// Returns the lower median of a duration, in nanoseconds, and of the bytes to the target. Returns the mean of any
-    /// other metric.
+    /// Returns the lower median of a duration, in nanoseconds, and of the bytes to the target. Returns the total of
+    /// the lost checkpoints, and the mean of any other metric.
     pub(crate) fn estimate(&self, metric: Metric) -> Option<Interval> {
         let values: Vec<f64> = self.samples(metric).map(|(_, value)| value).collect();
         match metric {
-            Metric::Finished | Metric::SameModel | Metric::ReachedTarget => {
+            _ if counts_jobs(metric) => {
                 Interval::of_share(values.iter().filter(|value| **value > 0.0).count(), values.len())
             }
+            Metric::CheckpointsLost => Interval::of_total(&values),
             Metric::TimeAdded => Interval::of_mean(&values),
             // A mean would include the rare failovers that the time beside it leaves out.
             Metric::BytesToTarget => Interval::of_median(&values),
@@ -304,8 +307,18 @@ impl Cell<'_> {
 
     /// Formats the [`value`](Self::value) with its unit, or a dash if it was not measured.
     pub(crate) fn show(&self, metric: Metric) -> String {
-        self.value(metric)
-            .map_or_else(|| "-".into(), |value| describe(metric).unit.show(value) + self.data_mark(metric))
+        match self.estimate(metric) {
+            None => "-".into(),
+            Some(Interval { value, samples, .. }) if counts_jobs(metric) => {
+                format!("{:.0} of {samples}", value * samples as f64)
+            }
+            Some(estimate) => describe(metric).unit.show(estimate.value) + self.data_mark(metric),
+        }
+    }
+
+    /// Returns whether every job finished, and none lost a checkpoint.
+    pub(crate) fn is_flawless(&self) -> bool {
+        self.always_finishes() && self.checkpoints_lost() == 0
     }
 
     /// Returns what must follow a value of `metric`, if that is an accuracy on synthetic data.

@@ -5,6 +5,7 @@
 
 use maud::{Markup, html};
 
+use crate::palette::LineStyle;
 use crate::points::Datum;
 
 /// Width of every figure, in the units of its view box (CSS pixels at full size).
@@ -20,8 +21,9 @@ const LETTER: f64 = 6.6;
 pub struct Figure {
     /// Identifier, used in file names.
     pub id: String,
+    /// The question that the figure answers.
     pub title: String,
-    /// The main result, as a sentence with numbers.
+    /// The job that was measured, or the main result. May be empty.
     pub caption: String,
     /// The caption, which explains how the data was measured and how to read the figure.
     pub how: String,
@@ -112,6 +114,21 @@ impl Scale {
         Self { log: true, ..Self::between(lo, hi, from, to) }
     }
 
+    /// Creates a logarithmic scale with some room around the positive ones of `values`.
+    #[must_use]
+    pub(crate) fn around(values: impl Iterator<Item = f64>, from: f64, to: f64) -> Self {
+        const ROOM: f64 = 1.6;
+        let positive = values.filter(|value| *value > 0.0).map(|value| (value, value));
+        let (least, most) = positive.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or((1.0, 1.0));
+        Self::logarithmic(least / ROOM, most * ROOM, from, to)
+    }
+
+    /// Returns whether `value` has a place on this scale.
+    #[must_use]
+    pub(crate) fn has(&self, value: f64) -> bool {
+        !self.log || value > 0.0
+    }
+
     #[must_use]
     pub(crate) fn at(&self, value: f64) -> f64 {
         let share = if self.log {
@@ -127,7 +144,8 @@ impl Scale {
     pub(crate) fn ticks(&self) -> Vec<f64> {
         if self.log {
             let decades = self.lo.log10().floor() as i32..=self.hi.log10().ceil() as i32;
-            let ticks = decades.map(|power| 10_f64.powi(power));
+            let digits: &[f64] = if self.hi / self.lo < 100.0 { &[1.0, 2.0, 5.0] } else { &[1.0] };
+            let ticks = decades.flat_map(|power| digits.iter().map(move |digit| digit * 10_f64.powi(power)));
             return ticks.filter(|tick| (self.lo * 0.999..=self.hi * 1.001).contains(tick)).collect();
         }
         let step = step(self.hi - self.lo, 4.0);
@@ -143,13 +161,6 @@ fn step(span: f64, count: f64) -> f64 {
     let power = 10_f64.powf(raw.log10().floor());
     let digit = [1.0, 2.0, 2.5, 5.0, 10.0].into_iter().find(|digit| raw <= digit * power * 1.000_001);
     digit.unwrap_or(10.0) * power
-}
-
-/// Formats a tick value with at most three decimals.
-#[must_use]
-pub(crate) fn tick_label(value: f64) -> String {
-    let text = format!("{value:.3}");
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -180,6 +191,18 @@ pub(crate) fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> Ma
     html! { text class=(class) x=(n(x)) y=(n(y)) text-anchor=(anchor) { (words) } }
 }
 
+/// Writes `name` above `area`, in two lines if it is too wide.
+#[must_use]
+pub(crate) fn heading(name: &str, area: Area, class: &str) -> Markup {
+    let gap = name.find(", ").map(|comma| comma + 1).or_else(|| name.find(' '));
+    let (upper, lower) = name.split_at(gap.filter(|_| text_width(name) > area.w).unwrap_or(0));
+    let middle = area.x + area.w / 2.0;
+    html! {
+        (text(middle, area.y - 20.0, "middle", class, upper))
+        (text(middle, area.y - 6.0, "middle", class, lower.trim_start()))
+    }
+}
+
 #[must_use]
 pub(crate) fn line(from: (f64, f64), to: (f64, f64), class: &str) -> Markup {
     html! { line class=(class) x1=(n(from.0)) y1=(n(from.1)) x2=(n(to.0)) y2=(n(to.1)) {} }
@@ -197,29 +220,73 @@ pub(crate) fn bar(area: Area, class: &str, hint: &str) -> Markup {
 
 #[must_use]
 pub(crate) fn path(points: &[(f64, f64)], class: &str) -> Markup {
-    let points: Vec<String> = points.iter().map(|(x, y)| format!("{},{}", n(*x), n(*y))).collect();
-    html! { polyline class=(class) points=(points.join(" ")) {} }
+    Turn::ALONE.path(points, class)
 }
 
-/// Draws horizontal grid lines, their values on the left, and the axis name on top.
+/// A line's place among those that coincide with it. They take turns in dashes, so that none hides another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Turn {
+    index: usize,
+    count: usize,
+}
+
+impl Turn {
+    const ALONE: Self = Self { index: 0, count: 1 };
+    /// Lines coincide if most of their points are closer than this.
+    const NEAR: f64 = 4.0;
+    const DASH: f64 = 7.0;
+
+    /// Returns the turn of `lines[own]`.
+    #[must_use]
+    pub(crate) fn among(lines: &[Vec<(f64, f64)>], own: usize) -> Self {
+        let coincides = |other: &&Vec<(f64, f64)>| {
+            let near =
+                other.iter().zip(&lines[own]).filter(|(a, b)| (a.0 - b.0).hypot(a.1 - b.1) < Self::NEAR);
+            4 * near.count() > 3 * lines[own].len()
+        };
+        let index = lines[..own].iter().filter(coincides).count();
+        Self { index, count: index + 1 + lines[own + 1..].iter().filter(coincides).count() }
+    }
+
+    /// Returns whether this line draws its dot at the point with this `number`.
+    #[must_use]
+    pub(crate) fn has_dot(self, number: usize) -> bool {
+        number % self.count == self.index
+    }
+
+    /// The lowest line is solid, and shows wherever the others have a gap.
+    #[must_use]
+    pub(crate) fn path(self, points: &[(f64, f64)], class: &str) -> Markup {
+        let points = Vec::from_iter(points.iter().map(|(x, y)| format!("{},{}", n(*x), n(*y))));
+        let gap = Self::DASH * (self.count - 1) as f64;
+        let offset = Self::DASH * (self.count - self.index) as f64;
+        let dashes = format!("stroke-dasharray:{} {gap};stroke-dashoffset:{offset}", Self::DASH);
+        html! { polyline class=(class) style=[(self.index > 0).then_some(dashes)] points=(points.join(" ")) {} }
+    }
+}
+
+/// Width reserved for the values of a vertical axis.
+pub(crate) const Y_LABELS: f64 = 60.0;
+
+/// Draws horizontal grid lines, their values on the left, and the panel's `title` on top.
 #[must_use]
-pub(crate) fn y_axis(area: Area, scale: &Scale, name: &str) -> Markup {
+pub(crate) fn y_axis(area: Area, scale: &Scale, title: &str, show: impl Fn(f64) -> String) -> Markup {
     html! {
         @for tick in scale.ticks() {
             (line((area.x, scale.at(tick)), (area.right(), scale.at(tick)), if tick == 0.0 { "base" } else { "grid" }))
-            (text(area.x - 7.0, scale.at(tick) + 4.0, "end", "tick", &tick_label(tick)))
+            (text(area.x - 7.0, scale.at(tick) + 4.0, "end", "tick", &show(tick)))
         }
-        (text(area.x - 28.0, area.y - 9.0, "start", "name", name))
+        (text(area.x - Y_LABELS, area.y - 14.0, "start", "strong", title))
     }
 }
 
 /// Draws vertical grid lines, with their values and the axis name below.
 #[must_use]
-pub(crate) fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
+pub(crate) fn x_axis(area: Area, scale: &Scale, name: &str, show: impl Fn(f64) -> String) -> Markup {
     html! {
         @for tick in scale.ticks() {
             (line((scale.at(tick), area.y), (scale.at(tick), area.bottom()), if tick == 0.0 { "base" } else { "grid" }))
-            (text(scale.at(tick), area.bottom() + 16.0, "middle", "tick", &tick_label(tick)))
+            (text(scale.at(tick), area.bottom() + 16.0, "middle", "tick", &show(tick)))
         }
         (text(area.right(), area.bottom() + 32.0, "end", "name", name))
     }
@@ -234,20 +301,7 @@ pub(crate) enum Key {
     Line(LineStyle),
 }
 
-/// The CSS classes of a line and of its dots.
-#[derive(Debug, Clone)]
-pub(crate) struct LineStyle {
-    pub stroke: String,
-    pub dot: String,
-}
-
 impl LineStyle {
-    /// Returns the classes of the line's confidence intervals.
-    #[must_use]
-    pub(crate) fn whisker(&self) -> String {
-        self.stroke.replace("line ", "whisker ").replace("dashed ", "")
-    }
-
     /// Returns the legend entry of a line with this style.
     #[must_use]
     pub(crate) fn key(&self, label: &str) -> (Key, String) {
@@ -298,6 +352,7 @@ pub(crate) fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metric::Unit;
 
     #[test]
     fn scales_end_at_round_numbers() {
@@ -311,8 +366,18 @@ mod tests {
     }
 
     #[test]
+    fn only_lines_that_coincide_take_turns() {
+        let lines = [0.0, 50.0, 1.0].map(|y| vec![(0.0, y), (100.0, y)]);
+        let turns = [0, 1, 2].map(|own| Turn::among(&lines, own));
+        assert_eq!(turns, [Turn { index: 0, count: 2 }, Turn::ALONE, Turn { index: 1, count: 2 }]);
+
+        let is_dashed = turns.map(|turn| turn.path(&lines[0], "line").into_string().contains("dasharray"));
+        assert_eq!(is_dashed, [false, false, true]);
+    }
+
+    #[test]
     fn numbers_have_no_needless_digits() {
         assert_eq!([n(1.0), n(1.005_1), n(-0.0), n(-2.5)], ["1", "1.01", "0", "-2.5"]);
-        assert_eq!([tick_label(0.25), tick_label(10.0), tick_label(0.0)], ["0.25", "10", "0"]);
+        assert_eq!([0.25, 10.0, 0.0].map(|tick| Unit::Count.show_tick(tick)), ["0.25", "10", "0"]);
     }
 }

@@ -1,12 +1,13 @@
-//! The opening of a report: answers to the experiment's questions, a figure, or a small table.
+//! The opening of a report: answers to the experiment's questions, figures, or a small table.
 
-use schema::experiment::{Column, Headline, Number, PLACEHOLDER, Question, Store};
+use schema::experiment::{Column, Headline, Metric, Number, PLACEHOLDER, Question, Store};
 
 use crate::block::{Block, Table};
 use crate::comparison::{Cell, Comparison, Sweep};
-use crate::figures;
-use crate::metric::{describe, show_change};
+use crate::duel::Opponents;
+use crate::metric::{MAIN_METRICS, counts_jobs, describe, show_change};
 use crate::study::Experiment;
+use crate::{figures, flips, price, tables};
 
 /// Returns the headline, if the experiment has one.
 pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Block>> {
@@ -16,12 +17,18 @@ pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Bl
     let mut blocks = vec![Block::Paragraph(definition.about.clone())];
     if !headline.questions.is_empty() {
         blocks.push(Block::Answers(headline.questions.iter().map(|it| answer(it, sweeps)).collect()));
+        blocks.extend(other_jobs(headline, sweeps));
     }
 
-    let curves = sweeps.iter().filter(|sweep| headline.curves.contains(&sweep.setting.name));
+    let curves = named(&headline.curves, sweeps).into_iter();
     blocks.extend(curves.filter_map(|sweep| figures::accuracy(experiment, sweep)).map(Block::Figure));
-    let drawn = sweeps.iter().filter(|sweep| headline.figure.contains(&sweep.setting.name));
-    blocks.extend(figures::stores(definition, &drawn.collect::<Vec<_>>()).map(Block::Figure));
+    blocks.extend(figures::stores(definition, &named(&headline.figure, sweeps)).map(Block::Figure));
+    blocks.extend(winners(experiment, &named(&headline.winners, sweeps)));
+    blocks.extend(flips(experiment, &named(&headline.flips, sweeps)));
+
+    let prices = price::Curve::all(&named(&headline.failover, sweeps));
+    blocks.extend(figures::price(&definition.name, &prices).map(Block::Figure));
+    blocks.extend(price::table(&prices));
 
     if headline.columns.is_empty() {
         blocks.extend(losses(experiment, sweeps));
@@ -30,6 +37,60 @@ pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Bl
     }
     blocks.extend(definition.caveats.iter().cloned().map(Block::Note));
     Some(blocks)
+}
+
+fn named<'a>(names: &[String], sweeps: &'a [Sweep<'a>]) -> Vec<&'a Sweep<'a>> {
+    sweeps.iter().filter(|sweep| names.contains(&sweep.setting.name)).collect()
+}
+
+/// Describes the settings that answers quote, if they change the job that the experiment has described.
+fn other_jobs(headline: &Headline, sweeps: &[Sweep]) -> Vec<Block> {
+    let quoted =
+        Vec::from_iter(headline.questions.iter().flat_map(|it| &it.numbers).map(|number| &number.at));
+    let is_quoted =
+        |sweep: &&Sweep| sweep.comparisons.iter().any(|it| quoted.contains(&&sweep.setting.label(&it.point)));
+
+    let settings = sweeps.iter().filter(is_quoted).map(|sweep| sweep.setting);
+    let changed = settings.filter(|setting| !setting.options.is_empty() && !setting.about.is_empty());
+    changed.map(|setting| Block::Note(format!("{}: {}", setting.name, setting.about))).collect()
+}
+
+/// Returns the costs by which duels are decided, and who meets in `sweeps`.
+fn contest<'a>(experiment: &Experiment, sweeps: &[&Sweep<'a>]) -> (Vec<Metric>, Vec<Opponents<'a>>) {
+    let Some(first) = sweeps.first() else { return Default::default() };
+    let mut metrics = tables::measured(&experiment.definition.show, std::slice::from_ref(first));
+    if metrics.is_empty() {
+        metrics = vec![Metric::JobTime, Metric::TotalTraffic];
+    }
+    metrics.truncate(MAIN_METRICS);
+    (metrics, Opponents::among(&first.stores()))
+}
+
+/// Returns a map for each store but the first.
+fn winners<'a>(experiment: &Experiment, sweeps: &[&'a Sweep<'a>]) -> Vec<Block> {
+    let (metrics, pairings) = contest(experiment, sweeps);
+    let maps = pairings.into_iter().zip(1..).filter_map(|(opponents, number)| {
+        let id = format!("{}-map-{number}", experiment.definition.name);
+        figures::duels::winners(id, sweeps, opponents, &metrics)
+    });
+    maps.map(Block::Figure).collect()
+}
+
+fn flips<'a>(experiment: &Experiment, sweeps: &[&'a Sweep<'a>]) -> Vec<Block> {
+    let (metrics, pairings) = contest(experiment, sweeps);
+    let (drawn, varied): (Vec<&Sweep>, Vec<_>) =
+        sweeps.iter().partition(|sweep| sweep.setting.draws.is_some());
+
+    let mut blocks = Vec::new();
+    for (opponents, number) in pairings.into_iter().zip(1..) {
+        let id = format!("{}-variants-{number}", experiment.definition.name);
+        if let Some(figure) = figures::duels::variants(id, &varied, opponents, &metrics) {
+            blocks.push(Block::Figure(figure));
+            blocks.extend(flips::of_variants(&varied, opponents, &metrics));
+        }
+        blocks.extend(drawn.iter().flat_map(|sweep| flips::of_draws(sweep, opponents, &metrics)));
+    }
+    blocks
 }
 
 /// Finds the point with the label `at`, unless no conclusion may rest on it.
@@ -51,6 +112,7 @@ fn number(Number { at, metric, store, against }: &Number, sweeps: &[Sweep]) -> O
     let cell = point.cell(store)?;
     let value = match against {
         Some(other) => show_change(*metric, cell.change_from(point.cell(other)?, *metric)?),
+        None if counts_jobs(*metric) => cell.estimate(*metric).map(|_| cell.show(*metric))?,
         None => describe(*metric).unit.show_estimate(cell.estimate(*metric)?),
     };
     Some(value + cell.data_mark(*metric))

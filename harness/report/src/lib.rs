@@ -7,6 +7,8 @@
 //!   differences                  how the stores differ in what they ran with
 //!   axis, scan                   the points of a sweep, along one of its options
 //!   ranking, verdict             which stores are best, and when they tie
+//!   duel, flips                  one store against another by each cost, and where that verdict changes
+//!   price                        what a store pays for its recovery time
 //!   validation                   where the simulator agrees with real processes
 //!   tables, figures, headline    the content, which `section` arranges as blocks
 //!   page, markdown, splice       output formats
@@ -21,13 +23,17 @@ mod block;
 mod comparison;
 mod differences;
 mod draw;
+mod duel;
 mod figures;
+mod flips;
 mod headline;
 pub mod load;
 mod markdown;
 mod metric;
 mod page;
+mod palette;
 pub mod points;
+mod price;
 mod publish;
 mod ranking;
 mod reference;

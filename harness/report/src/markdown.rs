@@ -32,9 +32,9 @@ pub(crate) fn blocks<'a>(blocks: impl IntoIterator<Item = &'a Block>, prefix: &s
         Block::Table(content) => table(content),
         Block::Figure(Figure { id, title, caption, how, .. }) => {
             let title = escape(title);
-            let explanation = escape(&format!("{caption} {how}"));
+            let caption = if caption.is_empty() { String::new() } else { escape(caption) + "\n\n" };
             let file = format!("{prefix}figures/{id}");
-            format!("**{title}**\n\n![{title}]({file}.svg)\n\n{} [CSV]({file}.csv)", explanation.trim())
+            format!("**{title}**\n\n{caption}![{title}]({file}.svg)\n\n{} [CSV]({file}.csv)", escape(how))
         }
     };
     blocks.into_iter().map(|block| render(block) + "\n\n").collect()

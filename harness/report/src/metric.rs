@@ -7,8 +7,11 @@ use stats::Interval;
 /// So many metrics fit beside the rank in a terminal of 80 columns, or side by side in a figure.
 pub(crate) const MAIN_METRICS: usize = 4;
 
+/// The metrics that must accompany any cost, because a cost says little about a store that has failed.
+pub(crate) const FAILURES: [Metric; 2] = [Metric::CheckpointsLost, Metric::Finished];
+
 /// The metrics of how fast and how well the job ran, in the order of their columns.
-pub(crate) const PERFORMANCE: [Metric; 18] = [
+pub(crate) const PERFORMANCE: [Metric; 19] = [
     Metric::JobTime,
     Metric::TimeAdded,
     Metric::Round,
@@ -18,6 +21,7 @@ pub(crate) const PERFORMANCE: [Metric; 18] = [
     Metric::Detection,
     Metric::Recovery,
     Metric::ConfiguredWait,
+    Metric::NeedlessElections,
     Metric::Accuracy,
     Metric::SameModel,
     Metric::ReachedTarget,
@@ -97,9 +101,26 @@ impl Unit {
             Self::Share if value.abs() < 0.0995 => format!("{:.1} %", 100.0 * value),
             Self::Share => format!("{:.0} %", 100.0 * value),
             Self::Accuracy => format!("{:.1} %", 100.0 * value),
+            Self::Count if value < 10.0 && value.fract() != 0.0 => format!("{value:.1}"),
             Self::Count => format!("{value:.0}"),
         }
     }
+
+    /// Formats a round value on an axis.
+    pub(crate) fn show_tick(self, value: f64) -> String {
+        match self {
+            Self::Share | Self::Accuracy => format!("{} %", tick_label(100.0 * value)),
+            Self::Nanoseconds if value >= 1e9 => format!("{} s", tick_label(value / 1e9)),
+            Self::Count => tick_label(value),
+            _ => self.show(value).replace(".00 ", " ").replace(".0 ", " "),
+        }
+    }
+}
+
+/// Formats a tick value with at most three decimals.
+fn tick_label(value: f64) -> String {
+    let text = format!("{value:.3}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 /// Formats a [change](crate::comparison::Cell::change_from) of `metric`, as in `+12 % (+9.5 to +14)`. Leaves out
@@ -110,6 +131,11 @@ pub(crate) fn show_change(metric: Metric, change: Interval) -> String {
     let bounds = change.bounds().map(|(low, high)| (signed(low), signed(high)));
     let bounds = bounds.filter(|(low, high)| low != high).map(|(low, high)| format!(" ({low} to {high})"));
     format!("{} {unit}{}", signed(change.value), bounds.unwrap_or_default())
+}
+
+/// Returns whether `metric` is the share of the jobs that have some property.
+pub(crate) fn counts_jobs(metric: Metric) -> bool {
+    matches!(metric, Metric::Finished | Metric::SameModel | Metric::ReachedTarget)
 }
 
 pub(crate) fn capitalized(text: &str) -> String {
@@ -128,6 +154,7 @@ pub(crate) fn describe(metric: Metric) -> Description {
 
     let (name, unit, meaning) = match metric {
         Metric::Finished => ("finished", Share, "the jobs that stored their last round"),
+        Metric::CheckpointsLost => ("checkpoints lost", Count, "acknowledged ones, in all trials"),
         Metric::JobTime => {
             ("job time", Nanoseconds, "without the interrupted round, which every store repeats")
         }
@@ -149,6 +176,9 @@ pub(crate) fn describe(metric: Metric) -> Description {
             Nanoseconds,
             "the part of the recovery spent on a lease or a restart delay that we chose",
         ),
+        Metric::NeedlessElections => {
+            ("needless elections", Count, "changes of aggregator without a fault or a transfer, per job")
+        }
         Metric::Accuracy => ("accuracy", Unit::Accuracy, "on the test set, after the last round"),
         Metric::SameModel => {
             ("same model", Share, "the jobs that ended with the baseline's model, bit for bit")
@@ -188,6 +218,9 @@ pub(crate) fn measure(metric: Metric, row: &TrialRow, baseline: Option<&TrialRow
 
     match metric {
         Metric::Finished => Some(row.is_completed().into()),
+        Metric::CheckpointsLost => plain(row.checkpoints_lost),
+        // Too many of them keep a job from finishing.
+        Metric::NeedlessElections => plain(row.needless_elections),
         Metric::ReachedTarget => {
             row.target_accuracy.map(|_| (row.is_completed() && row.to_target_ns.is_some()).into())
         }

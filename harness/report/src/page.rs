@@ -36,6 +36,7 @@ pub(super) fn page(report: &Report, part: Part) -> String {
                         Part::Main => li { a href="details.html" { "All tables and figures" } },
                         Part::Details => li { a href="index.html" { "Main results" } },
                     }
+                    li { a href="summary.csv" { "All numbers (CSV)" } }
                 } }
                 @for (index, (title, content)) in report.chapters(part).enumerate() {
                     h2 id={ "chapter-" (index) } { (title) }
@@ -106,7 +107,7 @@ fn figure(drawn: &Figure) -> Markup {
             figure {
                 div class="scroll" { (drawn.inline()) }
                 figcaption {
-                    p { (drawn.how) " Data: " code { "figures/" (drawn.id) ".csv" } }
+                    p { (drawn.how) " " a href={ "figures/" (drawn.id) ".csv" } { "CSV" } ", " a href={ "figures/" (drawn.id) ".svg" } { "SVG" } }
                     button type="button" class="save" { "Save as PNG" }
                 }
             }

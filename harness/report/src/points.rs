@@ -6,7 +6,7 @@ use schema::experiment::Metric;
 use serde::Serialize;
 
 use crate::comparison::{Cell, Sweep};
-use crate::metric::{PERFORMANCE, RESOURCES, describe};
+use crate::metric::{FAILURES, PERFORMANCE, RESOURCES, describe};
 use crate::study::Study;
 
 /// The columns that every file has.
@@ -46,7 +46,14 @@ impl Datum {
         Some(Self { value: estimate.value, low, high, samples: estimate.samples, ..labels })
     }
 
-    fn at_cell(cell: &Cell, setting: &str, quantity: &str, unit: &'static str) -> Self {
+    /// Returns the rows of `metrics` in a cell, after those of its failures.
+    pub(crate) fn with_failures(cell: &Cell, metrics: &[Metric], setting: &str) -> Vec<Self> {
+        let costs = metrics.iter().filter(|metric| !FAILURES.contains(metric));
+        FAILURES.iter().chain(costs).filter_map(|metric| Self::of_cell(cell, *metric, setting)).collect()
+    }
+
+    /// Returns a row of a cell without a value.
+    pub(crate) fn at_cell(cell: &Cell, setting: &str, quantity: &str, unit: &'static str) -> Self {
         let at = match cell.trials[0].row.point.as_str() {
             "" => setting.into(),
             point => format!("{setting}: {point}"),
@@ -58,20 +65,13 @@ impl Datum {
 /// Returns every metric of every cell in `study`.
 #[must_use]
 pub fn summary(study: &Study) -> Vec<Datum> {
+    let metrics = [&PERFORMANCE[..], &RESOURCES].concat();
     let mut rows = Vec::new();
     for experiment in &study.experiments {
         for sweep in Sweep::all(experiment) {
             let setting = format!("{}/{}", experiment.definition.name, sweep.setting.name);
             for cell in sweep.cells() {
-                let lost = Datum::at_cell(cell, &setting, "checkpoints lost", "count");
-                rows.push(Datum {
-                    value: cell.checkpoints_lost() as f64,
-                    samples: cell.trials.len(),
-                    ..lost
-                });
-
-                let metrics = [Metric::Finished].into_iter().chain(PERFORMANCE).chain(RESOURCES);
-                rows.extend(metrics.filter_map(|metric| Datum::of_cell(cell, metric, &setting)));
+                rows.extend(Datum::with_failures(cell, &metrics, &setting));
             }
         }
     }

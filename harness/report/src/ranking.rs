@@ -47,6 +47,14 @@ impl Outcome {
         }
     }
 
+    /// Judges a cost by its `excess` over the other store's, or by the `reverse` one. The margin is a fraction of the
+    /// lower cost, so that the order of the stores does not matter.
+    pub(crate) fn of_cost(excess: Option<Interval>, reverse: Option<Interval>, margin: f64) -> Self {
+        let excess = excess.filter(|excess| excess.value >= 0.0);
+        let negated = |it: Interval| Interval { value: -it.value, low: -it.high, high: -it.low, ..it };
+        Self::of_excess(excess.or_else(|| reverse.map(negated)), margin)
+    }
+
     fn of_property(has: bool, other_has: bool) -> Self {
         match (has, other_has) {
             (true, false) => Self::Better,
@@ -95,11 +103,8 @@ impl Criterion {
         }
     }
 
-    /// The margin is a fraction of the lower cost, so that the order of the stores does not matter.
     fn judge_cost(self, a: &Cell, b: &Cell, margin: f64) -> Outcome {
-        let excess = self.excess(a, b).filter(|excess| excess.value >= 0.0);
-        let negated = |it: Interval| Interval { value: -it.value, low: -it.high, high: -it.low, ..it };
-        Outcome::of_excess(excess.or_else(|| self.excess(b, a).map(negated)), margin)
+        Outcome::of_cost(self.excess(a, b), self.excess(b, a), margin)
     }
 
     /// Returns whether `a` beats `b`. A lower cost does not make up for finishing fewer jobs. Neither it nor partition

@@ -21,7 +21,9 @@ pub(crate) struct Scan<'a> {
 impl<'a> Scan<'a> {
     /// Returns the scans along the numeric option with the most values, one for each combination of the others.
     pub(crate) fn numeric(sweep: &'a Sweep<'a>) -> Vec<Self> {
-        let Some(axis) = sweep.axes.iter().rev().max_by_key(|axis| axis.distinct_values()) else {
+        let axis = sweep.axes.iter().rev().max_by_key(|axis| axis.sorted_values().len());
+        // Drawn points are in line only by chance.
+        let Some(axis) = axis.filter(|_| sweep.setting.draws.is_none()) else {
             return Vec::new();
         };
 
@@ -49,7 +51,7 @@ impl<'a> Scan<'a> {
         let numeric = Self::numeric(sweep);
         let measured = sweep.comparisons.iter().filter(|it| !it.cells.is_empty());
         let stops = Vec::from_iter(measured.enumerate().map(|(index, it)| (index as f64, it)));
-        if !numeric.is_empty() || stops.len() < 2 {
+        if !numeric.is_empty() || stops.len() < 2 || sweep.setting.draws.is_some() {
             return numeric;
         }
 

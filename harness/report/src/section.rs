@@ -7,6 +7,7 @@ use schema::rows::Source;
 
 use crate::block::Block;
 use crate::comparison::{Cell, Comparison, Sweep};
+use crate::draw::Figure;
 use crate::metric::{PERFORMANCE, RESOURCES, capitalized, describe};
 use crate::ranking::{MIN_SEEDS, Ranking};
 use crate::reference::Reference;
@@ -45,7 +46,7 @@ impl Section {
         let headline = headline::blocks(experiment, &sweeps).or(verdict);
         let headline =
             headline.map(|blocks| blocks.into_iter().chain(differences::summary(&sweeps)).collect());
-        match headline.or_else(|| pictures(experiment, &sweeps)) {
+        match headline.or_else(|| pictures(experiment, &sweeps, reference)) {
             Some(headline) => {
                 summary.extend(headline);
                 details.extend(overview(experiment));
@@ -64,6 +65,7 @@ impl Section {
         for sweep in &sweeps {
             details.extend(setting(experiment, sweep, reference));
         }
+        details.retain(|block| !summary.iter().any(|shown| shown.is_same_figure(block)));
         details.extend(tables::safety(experiment, &sweeps));
 
         let definition = &experiment.definition;
@@ -91,16 +93,28 @@ impl Section {
 }
 
 /// Shows an experiment with several points as curves and, unless it is a single scan, as a map of each main metric.
-fn pictures(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Block>> {
+fn pictures(experiment: &Experiment, sweeps: &[Sweep], reference: &Reference) -> Option<Vec<Block>> {
     let definition = &experiment.definition;
     let metrics = main_metrics(definition, sweeps);
     if metrics.is_empty() || sweeps.iter().map(|sweep| sweep.comparisons.len()).sum::<usize>() < 2 {
         return None;
     }
 
-    let curves =
-        sweeps.iter().flat_map(|sweep| figures::curves(experiment, sweep, &Scan::numeric(sweep), &metrics));
-    let curves = Vec::from_iter(curves.map(Block::Figure));
+    if let Some(charts) = paper_charts(experiment, sweeps, reference) {
+        return Some(
+            introduction(definition, sweeps)
+                .into_iter()
+                .chain(trial_warnings(experiment))
+                .chain(charts)
+                .collect(),
+        );
+    }
+
+    let curves = sweeps.iter().flat_map(|sweep| {
+        let figures = figures::curves(experiment, sweep, &Scan::numeric(sweep), &metrics);
+        figures.into_iter().map(|figure| under_its_job(figure, sweep))
+    });
+    let curves = Vec::from_iter(curves);
     if sweeps.len() == 1 && !curves.is_empty() {
         return Some(overview(experiment).into_iter().chain(curves).collect());
     }
@@ -113,6 +127,22 @@ fn pictures(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Block>> {
     blocks.extend(curves);
     blocks.extend(winners(definition, sweeps));
     Some(blocks)
+}
+
+/// Returns the paper's own kind of chart for every setting, if the experiment is about one of its quantities and such a
+/// chart hides no failure.
+fn paper_charts(experiment: &Experiment, sweeps: &[Sweep], reference: &Reference) -> Option<Vec<Block>> {
+    let [metric] = experiment.definition.show[..] else { return None };
+    let chart = |sweep: &Sweep| {
+        let figure = figures::as_in_paper(experiment, sweep, metric, reference)?;
+        sweep.cells().all(Cell::is_flawless).then(|| under_its_job(figure, sweep))
+    };
+    sweeps.iter().map(chart).collect()
+}
+
+/// A setting may change the job that the experiment has described.
+fn under_its_job(figure: Figure, sweep: &Sweep) -> Block {
+    Block::Figure(Figure { caption: sweep.setting.about.clone(), ..figure })
 }
 
 fn introduction(definition: &Definition, sweeps: &[Sweep]) -> Vec<Block> {
@@ -312,16 +342,35 @@ fn setting(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec
     blocks.extend(differences::details(sweep));
     blocks.extend(unconfirmed(std::slice::from_ref(sweep)));
 
-    // Points that only have names are joined by lines to show where their ranking changes.
-    let scans = if experiment.definition.rank { Scan::all(sweep) } else { Scan::numeric(sweep) };
-    let metrics = main_metrics(&experiment.definition, std::slice::from_ref(sweep));
-    blocks.extend(figures::curves(experiment, sweep, &scans, &metrics).into_iter().map(Block::Figure));
-    blocks.extend(figures::of_sweep(experiment, sweep, reference).into_iter().map(Block::Figure));
+    blocks.extend(figures_of(experiment, sweep, reference).into_iter().map(Block::Figure));
     blocks.extend(tables::details(sweep).into_iter().map(Block::Table));
 
     let failures: Vec<String> = sweep.cells().filter_map(first_failure).collect();
     blocks.extend((!failures.is_empty()).then_some(Block::List(failures)));
     blocks
+}
+
+/// Returns the figures of one setting, unless the headline draws it as a whole.
+fn figures_of(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec<Figure> {
+    let definition = &experiment.definition;
+    let mut whole = definition.headline.iter().flat_map(|it| [&it.winners, &it.flips, &it.failover]);
+    if whole.any(|names| names.contains(&sweep.setting.name)) {
+        return Vec::new();
+    }
+
+    let sweeps = std::slice::from_ref(sweep);
+    let mut drawn = Vec::new();
+    if paper_charts(experiment, sweeps, reference).is_none() {
+        // In a single scan, points that only have names are joined by lines to show where their ranking changes.
+        let is_single_scan = definition.rank && definition.settings.len() == 1;
+        let scans = if is_single_scan { Scan::all(sweep) } else { Scan::numeric(sweep) };
+        drawn = figures::curves(experiment, sweep, &scans, &main_metrics(definition, sweeps));
+    }
+
+    let chart = |metric| figures::as_in_paper(experiment, sweep, metric, reference);
+    drawn.extend(figures::PAPER_METRICS.into_iter().filter_map(chart));
+    drawn.extend(figures::accuracy(experiment, sweep));
+    drawn
 }
 
 fn first_failure(cell: &Cell) -> Option<String> {

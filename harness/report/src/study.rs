@@ -24,15 +24,13 @@ pub struct Trial {
     pub nodes: Vec<Node>,
 }
 
-/// Bytes sent on each plane, at the IP level.
+/// Bytes sent on each plane since the job began, at the IP level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PlaneBytes {
     /// Bytes of training traffic.
     pub learning: u64,
     /// Bytes of election, log and checkpoint traffic.
     pub replication: u64,
-    /// Bytes on both planes before the job began, which the other two counts exclude.
-    pub setup: u64,
     pub source: Source,
 }
 
@@ -65,8 +63,7 @@ impl Trial {
         let learning_bytes = all_bytes.zip(replication_bytes).map(|(all, part)| all.saturating_sub(part));
         let learning = learning_bytes.unwrap_or(u64::MAX).min(all_learning);
         let replication = replication_bytes.unwrap_or(u64::MAX).min(all_replication);
-        let setup = (all_learning - learning) + (all_replication - replication);
-        Some(PlaneBytes { learning, replication, setup, source: egress.first()?.source })
+        Some(PlaneBytes { learning, replication, source: egress.first()?.source })
     }
 
     /// Returns whether this is a completed training job with usable traffic counts. Counts from a packet

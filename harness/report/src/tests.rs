@@ -1,13 +1,16 @@
 //! Tests the ranking, the overview and the headline on made-up trials.
 
+use std::collections::BTreeMap;
+
 use schema::experiment::{Definition, Metric, ResolvedCell, Setting, TrialOutcome, TrialRow};
 use schema::link::LinkKind;
 use schema::plan::Resolved;
 
 use crate::comparison::Sweep;
+use crate::palette::Palette;
 use crate::ranking::{Criterion, Ranking};
 use crate::study::{Experiment, Study, Trial};
-use crate::{Block, Report, headline, markdown, section, validation, verdict};
+use crate::{Block, Report, figures, headline, markdown, points, section, validation, verdict};
 
 const DEFINITION: &str = r#"
     name = "x"
@@ -271,6 +274,144 @@ fn a_scan_says_where_the_winner_changes() {
     assert!(overview(&scan).contains(expected), "{}", overview(&scan));
 }
 
+/// Returns the report of `experiment` with `settings` and `headline`, where `change` depends on the point's name.
+fn report_of(
+    settings: &str,
+    headline: &str,
+    change: impl Fn(&str, &mut TrialRow),
+) -> BTreeMap<String, String> {
+    let text = format!(
+        "name = 'x'\nshow = ['job_time']\nstores = [{{ name = 'a' }}, {{ name = 'b' }}]\n\
+         settings = [{{ name = 'S', {settings} }}]\nheadline = {{ {headline} }}"
+    );
+    let definition = Definition::parse(&text, "test").unwrap();
+
+    let mut trials = Vec::new();
+    for point in definition.settings[0].all_points() {
+        for mut trial in experiment(|_| ()).trials {
+            trial.row.setting = "S".into();
+            trial.row.point.clone_from(&point.name);
+            change(&point.name, &mut trial.row);
+            trials.push(trial);
+        }
+    }
+
+    let experiments = vec![Experiment { definition, trials, ..Experiment::default() }];
+    let files = Report::of(&Study { experiments, ..Study::default() }).unwrap().files();
+    files.into_iter().map(|(name, bytes)| (name, String::from_utf8(bytes).unwrap())).collect()
+}
+
+/// Multiplies the job time of `b`, and gives each store a colour.
+fn scale_b(row: &mut TrialRow, factor: f64) {
+    row.backend = if row.store == "b" { "gossip" } else { "raft" }.into();
+    if row.store == "b" {
+        row.job_ns = row.job_ns.map(|ns| (ns as f64 * factor) as u64);
+    }
+}
+
+#[test]
+fn a_map_gives_each_field_its_ratio_and_the_colour_of_its_winner() {
+    let files = report_of("vary = { nodes = [5, 9], rounds = [1, 2] }", "winners = ['S']", |point, row| {
+        scale_b(row, if point.ends_with('1') { 0.5 } else { 2.0 });
+        if point == "nodes 9, rounds 1" && row.store == "b" {
+            fail_from(row, 9);
+        }
+    });
+
+    let fields = files["figures/x-map-1.svg"].split("<g opacity").skip(1).map(|field| {
+        let class = field.split("class=\"").nth(1).unwrap().split('"').next().unwrap();
+        let words = field.split("</text>").next().unwrap().rsplit('>').next().unwrap();
+        format!("{class} {words}")
+    });
+    assert_eq!(Vec::from_iter(fields), ["f-gossip 0.50", "f-raft 2.00", "f-even 0.50*", "f-raft 2.00"]);
+    assert!(files["figures/x-map-1.csv"].contains("rounds 1\",finished,fraction,0.9,"));
+}
+
+#[test]
+fn a_reversed_verdict_is_named_and_a_lost_one_is_counted() {
+    let points = "points = [{ name = 'usual' }, { name = 'same' }, { name = 'even' }, { name = 'haste' }]";
+    let files = report_of(&format!("{points}, vary = {{ nodes = [5] }}"), "flips = ['S']", |point, row| {
+        let factors = [("even", 1.0), ("haste", 2.0)];
+        scale_b(row, factors.iter().find(|(name, _)| point.starts_with(name)).map_or(0.5, |it| it.1));
+    });
+
+    let text = &files["report.md"];
+    assert!(text.contains("1 of 3 variants keep it. Without a clear winner: 1. Reversed: 1."), "{text}");
+    assert!(text.contains("- S (5 nodes): b wins on job time, but a with haste."), "{text}");
+}
+
+#[test]
+fn drawn_settings_name_the_value_that_decides() {
+    let vary = "draws = 30, vary = { loss = [0, 1], nodes = [5, 9], rounds = [1, 2] }";
+    let files = report_of(vary, "flips = ['S']", |point, row| {
+        scale_b(row, if point.contains("nodes 9") { 0.5 } else { 1.0 });
+    });
+
+    let text = &files["report.md"];
+    let wins: u64 = text.split("| Job time | ").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
+    let others = 30 - wins;
+    assert!(text.contains(&format!("| {wins} | 0 | {others} | 0 | 0.50 to 1.00 |")), "{text}");
+    let gathering = format!("in {wins} of the {wins} settings with 9 nodes, and in 0 of the other {others}.");
+    assert!(text.contains(&gathering), "{text}");
+}
+
+#[test]
+fn stores_are_compared_at_equal_recovery_times_and_not_beyond_their_curves() {
+    // With equal timers both send as much, but b takes twice as long to recover.
+    let files = report_of("vary = { rounds = [1, 8] }", "failover = ['S']", |point, row| {
+        let timer = if point.ends_with('1') { 1 } else { 8 };
+        row.recovery_ns = Some(timer * if row.store == "b" { 1_500_000_000 } else { 750_000_000 });
+        row.idle_bytes_per_s = Some(80_008 / timer);
+        row.needless_elections = Some(0);
+    });
+
+    let rows = files["report.md"].lines().filter(|line| line.contains("needless |"));
+    let expected = [
+        "| 2 s | 30.0 kB/s<br>0 needless | 60.0 kB/s<br>0 needless |",
+        "| 4 s | 15.0 kB/s<br>0 needless | 30.0 kB/s<br>0 needless |",
+    ];
+    assert_eq!(Vec::from_iter(rows), expected);
+}
+
+#[test]
+fn a_heat_map_and_its_numbers_show_both_kinds_of_failure() {
+    let experiment = experiment(|row| {
+        fail_from(row, 9);
+        row.checkpoints_lost = Some(2);
+    });
+    let figure = figures::map(&experiment.definition, &Sweep::all(&experiment), Metric::TimeAdded);
+
+    let svg = figure.file();
+    assert!(svg.contains(">9/10</text>") && svg.contains(">20 lost</text>"), "{svg}");
+    let csv = String::from_utf8(points::csv(&figure.points)).unwrap();
+    assert!(
+        csv.contains("b,Nodes: 5,checkpoints lost,count,20.0,") && csv.contains("finished,fraction,0.9,"),
+        "{csv}"
+    );
+}
+
+#[test]
+fn a_variant_of_a_backend_does_not_take_its_colour() {
+    let mut experiment = experiment(|_| ());
+    experiment.trials.iter_mut().for_each(|trial| trial.row.backend = "raft".into());
+    for variant in &mut experiment.definition.stores[..2] {
+        variant.options.insert("profile".into(), "paper".into());
+    }
+
+    let palette = Palette::of(&experiment);
+    assert_eq!(["none", "a", "b"].map(|store| palette.fill(store)), ["f-other", "f-local", "f-raft"]);
+}
+
+#[test]
+fn an_answer_stands_beside_the_job_that_produced_it() {
+    let mut experiment = experiment(|_| ());
+    experiment.definition.settings[0].about = "The model has 4 kB.".into();
+    experiment.definition.settings[0].options.insert("parameter-bytes".into(), "4kB".into());
+
+    let text = markdown::blocks(&headline::blocks(&experiment, &Sweep::all(&experiment)).unwrap(), "");
+    assert!(text.contains("finish.\n\nNodes: The model has 4 kB."), "{text}");
+}
+
 #[test]
 fn an_option_that_no_list_knows_is_named_where_it_differs() {
     let mut experiment = experiment(|_| ());
@@ -387,7 +528,7 @@ fn the_headline_follows_the_trials() {
         row.all_bytes = Some(470 + 20 * row.seed);
         fail_from(row, 4);
     });
-    assert!(text.contains("?** Traffic changes by -50 % (-54 to -46), and 40 % (17–69 %) finish."), "{text}");
+    assert!(text.contains("?** Traffic changes by -50 % (-54 to -46), and 4 of 10 finish."), "{text}");
     assert!(headline(|row| row.all_bytes = Some(500)).contains("changes by -50 %, and"));
     assert!(headline(|row| fail_from(row, 0)).contains("?** These results do not say."));
 }

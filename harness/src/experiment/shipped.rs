@@ -3,6 +3,10 @@
 /// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
 pub(crate) const SHIPPED: &[(&str, &str)] = &[
     ("smoke", include_str!("../../experiments/smoke.toml")),
+    ("winners", include_str!("../../experiments/winners.toml")),
+    ("failover", include_str!("../../experiments/failover.toml")),
+    ("overturn", include_str!("../../experiments/overturn.toml")),
+    ("uncoordinated", include_str!("../../experiments/uncoordinated.toml")),
     ("paper", include_str!("../../experiments/paper.toml")),
     ("answer", include_str!("../../experiments/answer.toml")),
     ("replicas", include_str!("../../experiments/replicas.toml")),

@@ -32,8 +32,8 @@ const GATHERED: [&str; 7] = [
 pub(super) const SCRATCH_PREFIX: &str = ".tmp";
 /// The first column of every table.
 const KEY: &str = "trial";
-/// The column of trials.csv that a table of version 0.1.0 lacks.
-const ADDED_COLUMN: &str = "synthetic_data";
+/// The columns of trials.csv that a table of version 0.1.0 lacks.
+const ADDED_COLUMNS: [&str; 2] = ["needless_elections", "synthetic_data"];
 /// Subfolder that holds the results folder of each trial.
 pub(super) const RAW: &str = "trials";
 
@@ -66,7 +66,7 @@ impl Tables {
         // Check first, because what looks like the rest of an unfinished trial is removed below.
         let mut columns = Vec::from_iter(TrialRow::header());
         if check_header(dir, TRIALS, &line(&columns)?).is_err() {
-            columns.retain(|column| *column != ADDED_COLUMN);
+            columns.retain(|column| !ADDED_COLUMNS.contains(column));
             check_header(dir, TRIALS, &line(&columns)?)?;
         }
         for name in GATHERED.iter().filter(|name| files::has_table(&dir.join(name))) {

@@ -30,6 +30,12 @@ impl Interval {
         Some(Self { value, low: value - radius, high: value + radius, samples })
     }
 
+    /// Returns the sum, which is no estimate and has no bounds, or `None` if there are no values.
+    #[must_use]
+    pub fn of_total(values: &[f64]) -> Option<Self> {
+        (!values.is_empty()).then(|| Self { samples: values.len(), ..Self::single(values.iter().sum()) })
+    }
+
     /// Returns the lower median between two order statistics, or `None` if there are no values. With fewer than six
     /// values the interval is their range, whose confidence is lower: 94 % for five, and 75 % for three.
     #[must_use]

@@ -6,8 +6,9 @@ use schema::rows::Election;
 use schema::units::{exact_ms, show_ns};
 use stats::{estimate, quantile};
 
-use super::{CONFIDENCE, format_count, line_style};
-use crate::draw::{Area, Figure, Key, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
+use super::{CONFIDENCE, format_count};
+use crate::draw::{Area, Figure, Key, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
+use crate::palette::{LineStyle, line_style};
 use crate::points::Datum;
 use crate::study::Elections;
 
@@ -33,7 +34,7 @@ pub(crate) fn draw(folders: &[Elections]) -> Option<Figure> {
     let (body, height) = body(&curves, last as f64 / 1e6);
     Some(Figure {
         id: "elections".into(),
-        title: "Distribution of election times".into(),
+        title: "How long does an election take?".into(),
         caption: caption(&curves),
         how: format!(
             "Share of elections in which all survivors agreed within a given time after the fault; {} \
@@ -153,7 +154,7 @@ fn body(curves: &[Curve], last_ms: f64) -> (Markup, f64) {
     let y = Scale::between(0.0, 100.0, area.bottom(), area.y);
     let drawn = html! {
         (legend)
-        (x_axis(area, &x, "milliseconds after the fault"))
+        (x_axis(area, &x, "milliseconds after the fault", n))
         @for share in [0.0, 25.0, 50.0, 75.0, 100.0] {
             (line((area.x, y.at(share)), (area.right(), y.at(share)), if share == 0.0 { "base" } else { "grid" }))
             (text(area.x - 7.0, y.at(share) + 4.0, "end", "tick", &n(share)))

@@ -6,10 +6,10 @@ use maud::{Markup, html};
 use schema::experiment::Metric;
 use schema::rows::Round;
 
-use super::series::Series;
-use super::{format_count, titled};
-use crate::comparison::Comparison;
-use crate::draw::{Area, Figure, Scale, legend, n, path, series, text, y_axis};
+use super::format_count;
+use crate::comparison::{Cell, Sweep};
+use crate::draw::{Area, Figure, Scale, Turn, WIDTH, Y_LABELS, legend, n, series, text, y_axis};
+use crate::palette::LineStyle;
 use crate::points::Datum;
 
 /// The horizontal axes.
@@ -41,20 +41,21 @@ impl Point {
 }
 
 struct Line<'a> {
-    series: Series<'a>,
+    cell: &'a Cell<'a>,
+    style: LineStyle,
     /// The point of each trial, by round.
     rounds: BTreeMap<u64, Vec<Point>>,
 }
 
 impl<'a> Line<'a> {
-    fn of(series: Series<'a>) -> Self {
+    fn of(cell: &'a Cell<'a>, style: LineStyle) -> Self {
         let mut rounds = BTreeMap::<u64, Vec<Point>>::new();
-        for row in series.trials.iter().flat_map(|trial| &trial.rounds) {
+        for row in cell.trials.iter().flat_map(|trial| &trial.rounds) {
             if let Some(point) = Point::of(row) {
                 rounds.entry(row.round).or_default().push(point);
             }
         }
-        Self { series, rounds }
+        Self { cell, style, rounds }
     }
 
     fn means(&self) -> impl Iterator<Item = Point> {
@@ -73,34 +74,37 @@ impl<'a> Line<'a> {
             data.extend(quantities.map(|(quantity, unit, value)| Datum {
                 value,
                 samples: samples.len(),
-                ..Datum::new(&self.series.label, round, quantity, unit)
+                ..Datum::new(self.cell.store, round, quantity, unit)
             }));
         }
         data
     }
 }
 
-pub(super) fn draw(comparison: &Comparison) -> Option<Figure> {
-    let trials = comparison.with_baseline().flat_map(|cell| cell.trials.iter().copied());
-    let mut lines: Vec<Line> = Series::of(trials).into_iter().map(Line::of).collect();
+pub(super) fn draw(sweep: &Sweep) -> Option<Figure> {
+    let comparison = sweep.comparisons.last()?;
+    let lines = comparison.with_baseline().map(|cell| Line::of(cell, sweep.palette.style(cell.store)));
+    let mut lines = Vec::from_iter(lines);
     lines.retain(|line| line.rounds.len() > 1);
     if lines.is_empty() {
         return None;
     }
 
     let mark = comparison.with_baseline().map(|cell| cell.data_mark(Metric::Accuracy)).max()?;
-    let keys = Vec::from_iter(lines.iter().map(|line| line.series.style.key(&line.series.label)));
+    let keys = Vec::from_iter(lines.iter().map(|line| line.style.key(line.cell.store)));
     let (legend, top) = legend(&keys, 0.0);
-    let left = Area { x: 36.0, y: top + 28.0, w: 320.0, h: 210.0 };
-    let right = Area { x: 430.0, ..left };
+    let left = Area { x: Y_LABELS, y: top + 32.0, w: WIDTH / 2.0 - Y_LABELS - 8.0, h: 210.0 };
+    let right = Area { x: left.x + WIDTH / 2.0, ..left };
     Some(Figure {
         id: "learning".into(),
-        title: titled(&format!("Accuracy{mark} against time and traffic"), comparison),
-        caption: String::new(),
+        title: format!("How does the accuracy{mark} grow with time and traffic?"),
+        caption: format!("{}. {}", sweep.setting.label(&comparison.point), sweep.setting.about)
+            .trim_end()
+            .into(),
         how: format!(
             "Each dot is the model of a round. Means of {} per line. Rounds that a failure \
-             has undone are not drawn, but their time and traffic count.",
-            format_count(lines.iter().map(|line| line.series.trials.len()), "trial")
+             has undone are not drawn, but their time and traffic count. Lines that coincide alternate their colours.",
+            format_count(lines.iter().map(|line| line.cell.trials.len()), "trial")
         ),
         height: left.bottom() + 40.0,
         body: html! { (legend) (panel(&lines, 0, left)) (panel(&lines, 1, right)) },
@@ -121,19 +125,24 @@ fn panel(lines: &[Line], axis: usize, area: Area) -> Markup {
         area.bottom(),
         area.y,
     );
-    let marks = |line: &Line| {
-        let places =
-            Vec::from_iter(line.means().map(|point| (x.at(point.costs[axis]), y.at(point.accuracy_percent))));
-        html! {
-            (path(&places, &line.series.style.stroke))
-            @for (x, y) in places { circle class=(line.series.style.dot) cx=(n(x)) cy=(n(y)) r="2.2" {} }
-        }
-    };
+    let place = |point: Point| (x.at(point.costs[axis]), y.at(point.accuracy_percent));
+    let places = Vec::from_iter(lines.iter().map(|line| Vec::from_iter(line.means().map(place))));
 
     html! {
-        (y_axis(area, &y, "accuracy, %"))
+        (y_axis(area, &y, "Accuracy", |tick| format!("{} %", n(tick))))
         @for tick in x.ticks() { (text(x.at(tick), area.bottom() + 16.0, "middle", "tick", &n(tick))) }
         (text(area.right(), area.bottom() + 32.0, "end", "name", COSTS[axis]))
-        @for line in lines { (series(&line.series.label, &marks(line))) }
+        @for (index, line) in lines.iter().enumerate() {
+            (series(line.cell.store, &marks(&places[index], &line.style, Turn::among(&places, index))))
+        }
+    }
+}
+
+fn marks(places: &[(f64, f64)], style: &LineStyle, turn: Turn) -> Markup {
+    html! {
+        (turn.path(places, &style.stroke))
+        @for (number, (x, y)) in places.iter().enumerate() {
+            @if turn.has_dot(number) { circle class=(style.dot) cx=(n(*x)) cy=(n(*y)) r="2.6" {} }
+        }
     }
 }

@@ -1,43 +1,49 @@
 //! Figures, one kind per file. Each is a pure function of the recorded trials, and draws nothing if there is
 //! no data for it.
 
-mod bars;
 mod curves;
+pub(crate) mod duels;
 mod elections;
 mod learning;
 mod map;
+mod price;
 mod reelection;
 mod series;
-mod stages;
 mod stores;
 mod sweeps;
 mod traffic;
 
 pub(crate) use elections::{draw as elections, settings_of};
 pub(crate) use map::draw as map;
+pub(crate) use price::draw as price;
 pub(crate) use stores::draw as stores;
 
 use schema::experiment::Metric;
 
-use crate::comparison::{Comparison, Sweep};
-use crate::draw::{Figure, LineStyle};
+use crate::comparison::Sweep;
+use crate::draw::Figure;
 use crate::reference::Reference;
 use crate::scan::Scan;
 use crate::study::Experiment;
 
 pub(crate) const CONFIDENCE: f64 = 0.95;
 
-/// Returns the figures for which one setting has data. Those without an axis for its points show the last.
-pub(crate) fn of_sweep(experiment: &Experiment, sweep: &Sweep, reference: &Reference) -> Vec<Figure> {
-    let last = sweep.comparisons.last();
-    let figures = [
-        reelection::draw(sweep, reference),
-        last.and_then(stages::draw),
-        last.and_then(learning::draw),
-        traffic::draw(sweep, reference),
-    ];
+/// The metrics that the paper plots, in its figures 3 and 4.
+pub(crate) const PAPER_METRICS: [Metric; 2] = [Metric::Recovery, Metric::BytesPerRound];
 
-    figures.into_iter().flatten().map(|figure| with_unique_id(experiment, sweep, figure)).collect()
+/// Draws `metric` as the paper does, if it is one of [`PAPER_METRICS`] and the trials' details were kept.
+pub(crate) fn as_in_paper(
+    experiment: &Experiment,
+    sweep: &Sweep,
+    metric: Metric,
+    reference: &Reference,
+) -> Option<Figure> {
+    let figure = match metric {
+        Metric::Recovery => reelection::draw(sweep, reference),
+        Metric::BytesPerRound => traffic::draw(sweep, reference),
+        _ => None,
+    };
+    Some(with_unique_id(experiment, sweep, figure?))
 }
 
 /// Draws `metrics` along each of `scans`, which are those of `sweep`.
@@ -57,9 +63,7 @@ pub(crate) fn curves(
 
 /// Draws the accuracy at the last point of `sweep`.
 pub(crate) fn accuracy(experiment: &Experiment, sweep: &Sweep) -> Option<Figure> {
-    let figure = learning::draw(sweep.comparisons.last()?)?;
-    let title = format!("{}: {}", figure.title, sweep.setting.name);
-    Some(with_unique_id(experiment, sweep, Figure { title, ..figure }))
+    Some(with_unique_id(experiment, sweep, learning::draw(sweep)?))
 }
 
 fn with_unique_id(experiment: &Experiment, sweep: &Sweep, figure: Figure) -> Figure {
@@ -69,53 +73,6 @@ fn with_unique_id(experiment: &Experiment, sweep: &Sweep, figure: Figure) -> Fig
         _ => String::new(),
     };
     Figure { id: format!("{}-{}{suffix}", experiment.definition.name, figure.id), ..figure }
-}
-
-/// Appends the name of the point, if it has one, to `title`.
-fn titled(title: &str, comparison: &Comparison) -> String {
-    match comparison.point.name.as_str() {
-        "" => title.into(),
-        point => format!("{title} ({point})"),
-    }
-}
-
-/// Formats the range of `values` with their labels: `984 ms (gossip) to 1.36 s (raft)`.
-fn format_range(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
-    range_with(values, show, |least, greatest| format!("{least} to {greatest}"))
-}
-
-/// Like [`format_range`], but `join` combines the two ends if they differ.
-fn range_with(
-    values: &[(&str, u64)],
-    show: impl Fn(u64) -> String,
-    join: fn(&str, &str) -> String,
-) -> String {
-    let least = values.iter().min_by_key(|(_, value)| *value);
-    let greatest = values.iter().max_by_key(|(_, value)| *value);
-    match least.zip(greatest) {
-        None => "unknown".into(),
-        Some((least, greatest)) if least.1 == greatest.1 => format!("{} ({})", show(least.1), least.0),
-        Some((least, greatest)) => join(
-            &format!("{} ({})", show(least.1), least.0),
-            &format!("{} ({})", show(greatest.1), greatest.0),
-        ),
-    }
-}
-
-/// Returns the suffix of the CSS classes that colour `backend`. A backend that has no colour in figure.css
-/// gets a shared one.
-fn colour_of(backend: &str) -> &str {
-    if include_str!("../figure.css").contains(&format!(".s-{backend}{{")) { backend } else { "other" }
-}
-
-/// Returns the CSS classes for the line and for the dots of a series.
-fn line_style(backend: &str, is_dashed: bool) -> LineStyle {
-    let backend = colour_of(backend);
-    if is_dashed {
-        LineStyle { stroke: format!("line dashed s-{backend}"), dot: format!("hollow s-{backend}") }
-    } else {
-        LineStyle { stroke: format!("line s-{backend}"), dot: format!("f-{backend}") }
-    }
 }
 
 /// Formats sample counts with their noun: `n = 1 trial`, `n = 3 to 5 trials`.

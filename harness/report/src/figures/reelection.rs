@@ -1,42 +1,40 @@
-//! Plots the recovery time after an aggregator failure against the number of workers (or another factor that
-//! the experiment varies). The three panels show the time until all surviving nodes agree on a new
-//! aggregator, until that aggregator accepts a worker, and until its first checkpoint is acknowledged. The
-//! figure also shows the upper bound that Dautov and Husom (2024) report, and our measurements of their
+//! The paper's figure 3: the recovery time after an aggregator failure, by the number of workers or by another factor
+//! that the experiment varies. Beside it are the bound that Dautov and Husom (2024) report, and our measurements of their
 //! prototype.
 
 use schema::rows::Failover;
-use schema::units::show_ns;
 
-use super::curves::{Curve, Panel, at_greatest, body, greatest, points};
+use super::curves::{Curve, Panel, body, points};
+use super::format_count;
 use super::series::{Axis, Series};
-use super::{format_count, line_style};
 use crate::comparison::Sweep;
-use crate::draw::{Figure, n};
+use crate::draw::Figure;
+use crate::metric::Unit;
+use crate::palette::line_style;
 use crate::reference::Reference;
 use crate::study::Trial;
 
-/// The upper bound on the re-election time that Dautov and Husom (2024) report, in seconds, and the label of
+/// The upper bound on the re-election time that Dautov and Husom (2024) report, in nanoseconds, and the label of
 /// its line in the figure.
-const PAPER: (f64, &str) = (4.0, "paper: within 4 s");
+const PAPER: (f64, &str) = (4e9, "paper: within 4 s");
 
 /// A panel's title, and the failover stage that it shows.
 type Stage = (&'static str, fn(&Failover) -> Option<u64>);
 
 const STAGES: [Stage; 3] = [
-    ("all survivors agree", |row| row.agreed_ns),
-    ("first worker accepted", |row| row.serving_ns),
-    ("next checkpoint / round done", |row| row.resumed_ns),
+    ("All survivors agree", |row| row.agreed_ns),
+    ("First worker accepted", |row| row.serving_ns),
+    ("Next checkpoint", |row| row.resumed_ns),
 ];
 
 pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
     let axis = Axis::of(sweep)?;
-    let series = Series::all(&sweep.comparisons, Trial::has_failover);
+    let series = Series::all(sweep, Trial::has_failover);
     let mut curves: Vec<Curve> = series.iter().map(|series| measured(series, axis)).collect();
     if curves.iter().all(|curve| curve.points.len() < 2) {
         return None;
     }
 
-    let caption = caption(&curves, axis);
     let how = how(&curves, axis);
     if axis == Axis::Workers {
         curves.push(prototype(reference));
@@ -44,16 +42,15 @@ pub(super) fn draw(sweep: &Sweep, reference: &Reference) -> Option<Figure> {
 
     let panels = STAGES.iter().enumerate().map(|(stage, (title, _))| Panel {
         title,
-        counts: "seconds after the fault",
-        unit: 1e9,
-        show: show_ns,
+        unit: Unit::Nanoseconds,
+        is_logarithmic: false,
         mark: (axis == Axis::Workers && stage < 2).then_some(PAPER),
     });
     let panels: Vec<Panel> = panels.collect();
-    let points = points(&curves, &panels, "ns");
+    let points = points(&curves, &panels);
     let (body, height) = body(&curves, &panels, axis.name());
-    let title = "Recovery time after an aggregator failure".into();
-    Some(Figure { id: "reelection".into(), title, caption, how, height, body, points })
+    let title = format!("How does the recovery time change with the {}?", axis.phrase());
+    Some(Figure { id: "reelection".into(), title, caption: String::new(), how, height, body, points })
 }
 
 fn measured(series: &Series<'_>, axis: Axis) -> Curve {
@@ -67,7 +64,7 @@ fn measured(series: &Series<'_>, axis: Axis) -> Curve {
         });
         (number, samples.into())
     });
-    Curve { label: series.label.clone(), style: series.style.clone(), points: points.collect() }
+    Curve { label: series.label.into(), style: series.style.clone(), points: points.collect() }
 }
 
 fn prototype(reference: &Reference) -> Curve {
@@ -77,18 +74,9 @@ fn prototype(reference: &Reference) -> Curve {
     });
     Curve {
         label: "prototype, re-measured".into(),
-        style: line_style("prototype", false),
+        style: line_style("prototype", true),
         points: points.collect(),
     }
-}
-
-fn caption(curves: &[Curve], axis: Axis) -> String {
-    let at = format!("{} {}", n(greatest(curves)), axis.name());
-    format!(
-        "With {at}, survivors agree after {}, and the first worker is accepted after {}.",
-        at_greatest(curves, 0, show_ns),
-        at_greatest(curves, 1, show_ns)
-    )
 }
 
 fn how(curves: &[Curve], axis: Axis) -> String {

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schema::experiment::TrialRow;
 
-use super::{colour_of, line_style};
-use crate::comparison::{Comparison, Sweep};
-use crate::draw::LineStyle;
+use crate::comparison::Sweep;
+use crate::palette::LineStyle;
 use crate::study::Trial;
 
 /// A column of trials.csv that can be the horizontal axis of a figure.
@@ -36,6 +35,15 @@ impl Axis {
         }
     }
 
+    /// Returns the words for the axis in a sentence.
+    pub(super) fn phrase(self) -> &'static str {
+        match self {
+            Self::Workers => "number of workers",
+            Self::Rounds => "number of rounds",
+            Self::ModelSize => "size of the model",
+        }
+    }
+
     fn value(self, row: &TrialRow) -> Option<u64> {
         match self {
             Self::Workers => row.nodes.checked_sub(1),
@@ -47,34 +55,20 @@ impl Axis {
 
 /// The trials of one store.
 pub(super) struct Series<'a> {
-    pub(super) label: String,
-    /// Decides the colour.
-    pub(super) backend: &'a str,
+    pub(super) label: &'a str,
     pub(super) style: LineStyle,
     pub(super) trials: Vec<&'a Trial>,
 }
 
 impl<'a> Series<'a> {
-    /// Returns the series of the trials in `comparisons` that are `wanted`. None of them is empty.
-    pub(super) fn all(comparisons: &[Comparison<'a>], wanted: fn(&Trial) -> bool) -> Vec<Self> {
-        let trials = comparisons.iter().flat_map(|it| &it.cells).flat_map(|cell| &cell.trials);
-        Self::of(trials.copied().filter(|trial| wanted(trial)))
-    }
-
-    pub(super) fn of(trials: impl Iterator<Item = &'a Trial>) -> Vec<Self> {
-        let mut all: Vec<Self> = Vec::new();
-        for trial in trials {
-            let TrialRow { store, backend, .. } = &trial.row;
-            if let Some(series) = all.iter_mut().find(|series| series.label == *store) {
-                series.trials.push(trial);
-            } else {
-                let is_colour_taken =
-                    all.iter().any(|series| colour_of(series.backend) == colour_of(backend));
-                let style = line_style(backend, is_colour_taken);
-                all.push(Self { label: store.clone(), backend, style, trials: vec![trial] });
-            }
-        }
-        all
+    /// Returns the series of the trials in `sweep` that are `wanted`. None of them is empty.
+    pub(super) fn all(sweep: &Sweep<'a>, wanted: fn(&Trial) -> bool) -> Vec<Self> {
+        let of_store = |label: &'a str| {
+            let cells = sweep.comparisons.iter().flat_map(|it| &it.cells).filter(|cell| cell.store == label);
+            let trials = cells.flat_map(|cell| cell.trials.iter().copied()).filter(|trial| wanted(trial));
+            Self { label, style: sweep.palette.style(label), trials: trials.collect() }
+        };
+        sweep.stores().into_iter().map(of_store).filter(|series| !series.trials.is_empty()).collect()
     }
 
     /// Groups the trials by their position on `axis`, in ascending order.

@@ -3,10 +3,11 @@
 use maud::{Markup, html};
 use schema::experiment::{Definition, Metric};
 
-use super::{colour_of, format_count};
+use super::format_count;
 use crate::comparison::{Cell, Sweep};
 use crate::draw::{Area, Figure, Scale, WIDTH, bar, line, text, text_width};
 use crate::metric::{MAIN_METRICS, describe};
+use crate::palette::Palette;
 use crate::points::Datum;
 
 /// Vertical distance between bars.
@@ -40,7 +41,7 @@ pub(crate) fn draw<'a>(definition: &Definition, sweeps: &[&'a Sweep<'a>]) -> Opt
     let body = html! {
         @for (index, row) in rows.iter().enumerate() { (label(row, top_of(index))) }
         @for (index, metric) in metrics.iter().enumerate() {
-            (column(&rows, *metric, left + width * index as f64, width))
+            (column(&rows, &sweeps[0].palette, *metric, left + width * index as f64, width))
         }
     };
 
@@ -52,7 +53,7 @@ pub(crate) fn draw<'a>(definition: &Definition, sweeps: &[&'a Sweep<'a>]) -> Opt
     ));
     Some(Figure {
         id: format!("{}-stores", definition.name),
-        title: "What each choice costs".into(),
+        title: "What does each choice cost?".into(),
         caption: String::new(),
         how: how.join(" "),
         height: top_of(rows.len()),
@@ -93,7 +94,7 @@ fn label(row: &Row, y: f64) -> Markup {
     }
 }
 
-fn column(rows: &[Row], metric: Metric, left: f64, width: f64) -> Markup {
+fn column(rows: &[Row], palette: &Palette, metric: Metric, left: f64, width: f64) -> Markup {
     let bars = rows.iter().enumerate().filter_map(|(index, row)| match row {
         Row::Heading(_) => None,
         Row::Store { cell, .. } => Some((top_of(index), cell, cell.estimate(metric)?)),
@@ -109,7 +110,7 @@ fn column(rows: &[Row], metric: Metric, left: f64, width: f64) -> Markup {
         @for (y, cell, estimate) in bars {
             @let (low, high) = estimate.bounds().unwrap_or((estimate.value, estimate.value));
             @let area = Area { x: left, y: y + 4.0, w: x(estimate.value) - left, h: ROW - 8.0 };
-            @let class = format!("f-{}", colour_of(&cell.trials[0].row.backend));
+            @let class = palette.fill(cell.store);
             (bar(area, &class, &describe(metric).unit.show_estimate(estimate)))
             (line((x(low), y + ROW / 2.0), (x(high), y + ROW / 2.0), "floor"))
             (text(x(high) + 5.0, y + 15.0, "start", "small", &cell.show(metric)))

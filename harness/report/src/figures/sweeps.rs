@@ -5,15 +5,12 @@ use schema::experiment::Metric;
 use stats::Interval;
 
 use crate::comparison::Sweep;
-use crate::draw::{
-    Area, Figure, LineStyle, Scale, WIDTH, legend, line, n, path, series, text, text_width, tick_label,
-};
-use crate::metric::{Unit, capitalized, describe};
+use crate::draw::{Area, Figure, Scale, Turn, WIDTH, legend, line, n, series, text, text_width};
+use crate::metric::{capitalized, describe};
+use crate::palette::{LineStyle, Palette};
 use crate::points::Datum;
 use crate::scan::Scan;
 
-/// The colour of each store, by its position. The names are classes of figure.css.
-const COLOURS: [&str; 6] = ["raft", "gossip", "other", "local", "ledger", "raft-subset"];
 const COLUMNS: usize = 2;
 const PANEL_HEIGHT: f64 = 250.0;
 /// The horizontal axis is logarithmic from this ratio of its ends on.
@@ -30,40 +27,35 @@ pub(super) fn draw(sweep: &Sweep, scan: &Scan, metrics: &[Metric]) -> Option<Fig
     if !cells().all(|cell| cell.always_finishes()) && !metrics.contains(&Metric::Finished) {
         metrics.insert(0, Metric::Finished);
     }
+    if cells().any(|cell| cell.checkpoints_lost() > 0) && !metrics.contains(&Metric::CheckpointsLost) {
+        metrics.push(Metric::CheckpointsLost);
+    }
     metrics.retain(|metric| cells().any(|cell| cell.value(*metric).is_some_and(|value| value != 0.0)));
     if metrics.is_empty() {
         return None;
     }
 
     let stores = sweep.stores();
-    let keys = Vec::from_iter(stores.iter().enumerate().map(|(index, store)| style(index).key(store)));
+    let keys = Vec::from_iter(stores.iter().map(|store| sweep.palette.style(store).key(store)));
     let (legend, top) = legend(&keys, 0.0);
     let panels = metrics.iter().enumerate().map(|(index, metric)| {
         let left = WIDTH / COLUMNS as f64 * (index % COLUMNS) as f64;
         let y = top + 30.0 + PANEL_HEIGHT * (index / COLUMNS) as f64;
         Panel::new(scan, *metric, Area { x: left + 68.0, y, w: 290.0, h: PANEL_HEIGHT - 85.0 })
-            .draw(&stores, &scan.along)
+            .draw(&stores, &sweep.palette)
     });
 
-    let of_metric =
-        |metric: Metric| cells().filter_map(move |it| Datum::of_cell(it, metric, &sweep.setting.name));
     Some(Figure {
         id: "sweep".into(),
-        title: format!("Results by {}", scan.title()),
+        title: format!("How do the stores compare by {}?", scan.title()),
         caption: String::new(),
         how: "Durations are medians of the finished trials, and other values are means. Vertical bars are 95 % \
               confidence intervals, or the range for a median of fewer than six samples."
             .into(),
         height: top + PANEL_HEIGHT * metrics.len().div_ceil(COLUMNS) as f64,
         body: html! { (legend) @for panel in panels { (panel) } },
-        points: metrics.iter().copied().flat_map(of_metric).collect(),
+        points: cells().flat_map(|cell| Datum::with_failures(cell, &metrics, &sweep.setting.name)).collect(),
     })
-}
-
-fn style(index: usize) -> LineStyle {
-    let colour = COLOURS[index % COLOURS.len()];
-    let dashes = if index < COLOURS.len() { "" } else { "dashed " };
-    LineStyle { stroke: format!("line {dashes}s-{colour}"), dot: format!("f-{colour}") }
 }
 
 fn bounds(estimate: Interval) -> (f64, f64) {
@@ -108,32 +100,25 @@ impl<'a> Panel<'a> {
         self.y.at(value).clamp(self.area.y, self.area.bottom())
     }
 
-    fn draw(&self, stores: &[&str], along: &str) -> Markup {
+    fn draw(&self, stores: &[&str], palette: &Palette) -> Markup {
         let area = self.area;
         let cells = self.scan.stops.iter().flat_map(|(_, it)| it.shown());
         let mark = cells.map(|cell| cell.data_mark(self.metric)).max().unwrap_or_default();
         let title = capitalized(describe(self.metric).name) + mark;
+        let lines = Vec::from_iter(stores.iter().map(|store| self.places(store, 0.0)));
         html! {
             (text(area.x - 68.0, area.y - 16.0, "start", "strong", &title))
             @for tick in self.y.ticks() {
                 @let y = self.height_of(tick);
                 (line((area.x, y), (area.right(), y), if tick == 0.0 { "base" } else { "grid" }))
-                (text(area.x - 6.0, y + 4.0, "end", "tick", &self.tick(tick)))
+                (text(area.x - 6.0, y + 4.0, "end", "tick", &describe(self.metric).unit.show_tick(tick)))
             }
             @for (x, name) in self.stop_labels() { (text(x, area.bottom() + 17.0, "middle", "tick", &name)) }
-            (text(area.x + area.w / 2.0, area.bottom() + 34.0, "middle", "name", along))
+            (text(area.x + area.w / 2.0, area.bottom() + 34.0, "middle", "name", &self.scan.along))
             @for (index, store) in stores.iter().enumerate() {
                 @let offset = OFFSET * (index as f64 - (stores.len() - 1) as f64 / 2.0);
-                (series(store, &self.curve(store, &style(index), offset)))
+                (series(store, &self.curve(store, &palette.style(store), offset, Turn::among(&lines, index))))
             }
-        }
-    }
-
-    fn tick(&self, value: f64) -> String {
-        match describe(self.metric).unit {
-            Unit::Share | Unit::Accuracy => format!("{} %", tick_label(100.0 * value)),
-            Unit::Nanoseconds if value >= 1e9 => format!("{} s", tick_label(value / 1e9)),
-            unit => unit.show(value).replace(".00 ", " ").replace(".0 ", " "),
         }
     }
 
@@ -152,16 +137,22 @@ impl<'a> Panel<'a> {
         labels
     }
 
-    fn curve(&self, store: &str, style: &LineStyle, offset: f64) -> Markup {
+    /// Returns the results of `store` with their horizontal places.
+    fn marks(&self, store: &str, offset: f64) -> Vec<(f64, Interval)> {
         let marks = self.scan.stops.iter().filter_map(|(value, comparison)| {
             Some((self.x.at(*value) + offset, comparison.cell(store)?.estimate(self.metric)?))
         });
-        let marks = Vec::from_iter(marks);
-        let places = Vec::from_iter(marks.iter().map(|(x, it)| (*x, self.height_of(it.value))));
+        marks.collect()
+    }
 
+    fn places(&self, store: &str, offset: f64) -> Vec<(f64, f64)> {
+        self.marks(store, offset).into_iter().map(|(x, it)| (x, self.height_of(it.value))).collect()
+    }
+
+    fn curve(&self, store: &str, style: &LineStyle, offset: f64, turn: Turn) -> Markup {
         html! {
-            (path(&places, &style.stroke))
-            @for (x, estimate) in marks {
+            (turn.path(&self.places(store, offset), &style.stroke))
+            @for (x, estimate) in self.marks(store, offset) {
                 @let (low, high) = bounds(estimate);
                 (line((x, self.height_of(low)), (x, self.height_of(high)), &style.whisker()))
                 circle class=(style.dot) cx=(n(x)) cy=(n(self.height_of(estimate.value))) r="3.2" {

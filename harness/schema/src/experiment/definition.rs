@@ -240,7 +240,8 @@ impl Definition {
             }
         }
         check_known("store", &headline.stores, &stores)?;
-        check_known("setting", headline.figure.iter().chain(&headline.curves), &settings)?;
+        let Headline { figure, curves, winners, flips, failover, .. } = headline;
+        check_known("setting", [figure, curves, winners, flips, failover].into_iter().flatten(), &settings)?;
         check_known("point", headline.columns.iter().map(|column| &column.at), &points)
     }
 

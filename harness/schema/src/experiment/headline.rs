@@ -10,6 +10,7 @@ pub const PLACEHOLDER: &str = "{}";
 #[serde(rename_all = "snake_case")]
 pub enum Metric {
     Finished,
+    CheckpointsLost,
     JobTime,
     TimeAdded,
     Round,
@@ -19,6 +20,7 @@ pub enum Metric {
     Detection,
     Recovery,
     ConfiguredWait,
+    NeedlessElections,
     Accuracy,
     SameModel,
     ReachedTarget,
@@ -54,6 +56,15 @@ pub struct Headline {
     /// The settings whose accuracy is drawn against time and traffic.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub curves: Vec<String>,
+    /// The settings that vary two numeric options, over which a map shows who wins: the first store or another one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub winners: Vec<String>,
+    /// The settings that test such verdicts: at further named points beside the first, or at drawn ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub flips: Vec<String>,
+    /// The settings whose idle traffic and needless elections are drawn against the recovery time.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failover: Vec<String>,
     /// The columns of a table with a row for each store.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub columns: Vec<Column>,

@@ -87,6 +87,8 @@ pub struct Setting {
     /// Options with several values. Each combination is a point.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub vary: BTreeMap<String, Vec<Value>>,
+    /// Replaces the combinations by so many that are drawn at random. They depend on no seed.
+    pub draws: Option<u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub points: Vec<Point>,
     /// The options that `points` scan, if they also set others that only follow from these.
@@ -105,12 +107,15 @@ pub struct Point {
 }
 
 impl Setting {
-    /// Returns each of `points` with each combination of the values in `vary`. There is at least one.
+    /// Returns each of `points` with each combination of the values in `vary`, or the [drawn](Self::draws) ones.
     #[must_use]
     pub fn all_points(&self) -> Vec<Point> {
         let mut points = self.points.clone();
         if points.is_empty() {
             points.push(Point::default());
+        }
+        if let Some(draws) = self.draws {
+            return (1..=draws).map(|number| self.draw(number, &points)).collect();
         }
 
         for (option, values) in &self.vary {
@@ -118,6 +123,18 @@ impl Setting {
             points = points.iter().flat_map(variants).collect();
         }
         points
+    }
+
+    /// Returns one of `points` with one value of each option in `vary`. Its name begins with `number`, because a
+    /// combination can be drawn twice.
+    fn draw(&self, number: u64, points: &[Point]) -> Point {
+        let mut point = pick(points, number, "").clone();
+        point.name = format!("draw {number} {}", point.name).trim_end().into();
+
+        for (option, values) in &self.vary {
+            point = self.variant(&point, option, pick(values, number, option));
+        }
+        point
     }
 
     fn variant(&self, point: &Point, option: &str, value: &Value) -> Point {
@@ -155,7 +172,7 @@ impl Setting {
     /// Returns the length of [`all_points`](Self::all_points) without building them. Saturates.
     pub(super) fn point_count(&self) -> u64 {
         let counts = self.vary.values().map(|values| values.len() as u64);
-        counts.fold(self.points.len().max(1) as u64, u64::saturating_mul)
+        self.draws.unwrap_or_else(|| counts.fold(self.points.len().max(1) as u64, u64::saturating_mul))
     }
 
     /// Returns whether `option`, which a point sets, is one of those that the sweep is about.
@@ -169,4 +186,12 @@ impl Setting {
     pub fn label(&self, point: &Point) -> String {
         if point.name.is_empty() { self.name.clone() } else { format!("{}: {}", self.name, point.name) }
     }
+}
+
+/// Picks one of `values` for `option` in the draw `number`. A report repeats the draws of stored results, so this uses
+/// a hash: a generator's sequence may change with its version.
+fn pick<'a, T>(values: &'a [T], number: u64, option: &str) -> &'a T {
+    let hash = blake3::hash(format!("{number} {option}").as_bytes());
+    let [a, b, c, d, ..] = *hash.as_bytes();
+    &values[u32::from_le_bytes([a, b, c, d]) as usize % values.len()]
 }

@@ -90,6 +90,30 @@ fn points_that_the_command_line_makes_equal_become_one() {
 }
 
 #[test]
+fn draws_are_spread_over_the_combinations_and_more_draws_keep_the_earlier_ones() {
+    let points = |draws: u64| {
+        let text = TEXT.replace("[3, 5] }", &format!("[3, 5], rounds = [1, 2, 4] }}\ndraws = {draws}"));
+        Definition::parse(&text, "file.toml").unwrap().settings[0].all_points()
+    };
+    let drawn = points(600);
+    assert_eq!(drawn[..10], points(10));
+
+    let mut counts = std::collections::BTreeMap::<String, u64>::new();
+    for point in &drawn {
+        *counts.entry(point.options.to_string()).or_default() += 1;
+    }
+    assert!(counts.len() == 6 && counts.values().all(|count| (70..130).contains(count)), "{counts:?}");
+}
+
+#[test]
+fn only_an_election_without_a_fault_or_a_transfer_is_needless() {
+    for (epochs, needless) in [(4, 0), (6, 2), (0, 0)] {
+        let summary = json!({ "epochs": epochs, "failovers": { "count": 2 }, "leadership_transfers": 1 });
+        assert_eq!(TrialRow::default().with_summary(&summary).needless_elections, Some(needless));
+    }
+}
+
+#[test]
 fn a_definition_is_read_back_as_written() {
     let written = toml::to_string(&example()).unwrap();
     assert_eq!(Definition::parse(&written, "written").unwrap(), example());

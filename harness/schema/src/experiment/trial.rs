@@ -78,6 +78,8 @@ pub struct TrialRow {
     pub recovery_ns: Option<u64>,
     /// Median of the same column of failovers.csv; part of `recovery_ns`.
     pub configured_wait_ns: Option<u64>,
+    /// Changes of aggregator that neither a fault nor a planned transfer caused.
+    pub needless_elections: Option<u64>,
     /// Sent on both planes, at IP level. Federated jobs exclude startup. Empty for stock Flower; see capture_totals.csv.
     pub all_bytes: Option<u64>,
     /// The replication plane's part of that.
@@ -178,6 +180,7 @@ impl TrialRow {
             detection_ns: stages["suspected"].as_u64(),
             recovery_ns: stages["serving"].as_u64(),
             configured_wait_ns: summary["failovers"]["configured_wait_ns"].as_u64(),
+            needless_elections: needless_elections(summary),
             all_bytes: cost["all_bytes"].as_u64().or(all_bytes),
             replication_bytes: cost["replication_bytes"].as_u64().or(replication_bytes),
             busiest_node_bytes: cost["busiest_node_bytes"].as_u64(),
@@ -213,6 +216,13 @@ impl TrialRow {
     pub fn is_completed(&self) -> bool {
         self.outcome == TrialOutcome::Completed
     }
+}
+
+fn needless_elections(summary: &Value) -> Option<u64> {
+    let changes = summary["epochs"].as_u64()?.saturating_sub(1);
+    let failovers = summary["failovers"]["count"].as_u64()?;
+    let transfers = summary["leadership_transfers"].as_u64()?;
+    Some(changes.saturating_sub(failovers).saturating_sub(transfers))
 }
 
 fn is_valid(summary: &Value) -> bool {
