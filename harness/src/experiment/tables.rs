@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn a_table_of_the_first_release_is_continued_with_its_own_columns() {
         let dir = tempfile::tempdir().unwrap();
-        let columns = TrialRow::header().into_iter().filter(|column| *column != ADDED_COLUMN);
+        let columns = TrialRow::header().into_iter().filter(|column| !ADDED_COLUMNS.contains(column));
         write_whole(dir.path(), TRIALS, &line(columns).unwrap()).unwrap();
 
         let row = TrialRow { trial: 9, target_accuracy: Some(0.5), ..TrialRow::default() };
