@@ -144,7 +144,7 @@ impl Scale {
     pub(crate) fn ticks(&self) -> Vec<f64> {
         if self.log {
             let decades = self.lo.log10().floor() as i32..=self.hi.log10().ceil() as i32;
-            let digits: &[f64] = if self.hi / self.lo < 100.0 { &[1.0, 2.0, 5.0] } else { &[1.0] };
+            let digits: &[f64] = if self.hi / self.lo < 200.0 { &[1.0, 2.0, 5.0] } else { &[1.0] };
             let ticks = decades.flat_map(|power| digits.iter().map(move |digit| digit * 10_f64.powi(power)));
             return ticks.filter(|tick| (self.lo * 0.999..=self.hi * 1.001).contains(tick)).collect();
         }

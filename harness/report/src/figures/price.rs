@@ -33,9 +33,9 @@ pub(crate) fn draw(experiment: &str, curves: &[Curve]) -> Option<Figure> {
         title: "What does a fast failover cost?".into(),
         caption: curves.first()?.sweep.setting.about.clone(),
         how: format!(
-            "Each dot is one choice of timers, with {}. Recovery runs from the fault until a new aggregator serves; \
-             horizontal lines are the 95 % confidence intervals of its median. A needless election replaces a \
-             healthy aggregator.",
+            "Each dot is one choice of timers, with {}. A curve turns back where shorter timers slow the recovery \
+             down. Recovery runs from the fault until a new aggregator serves; horizontal lines are the 95 % \
+             confidence intervals of its median. A needless election replaces a healthy aggregator.",
             format_count(cells.clone().map(|(cell, _)| cell.trials.len()), "trial")
         ),
         height: left.bottom() + 40.0,
