@@ -75,16 +75,28 @@ pub enum Query {
 /// acknowledged, and returns their digests. `records` is sorted oldest first.
 ///
 /// If the metadata of `records[at]` has a [`RETAIN_KEY`](crate::checkpoint::RETAIN_KEY), only the earlier records listed
-/// there are kept. Otherwise `retained` records are kept, counting `records[at]` itself. Later records are
-/// always kept.
+/// there are kept. Otherwise `retained` records are kept, counting `records[at]` itself:
+/// [abandoned](is_abandoned) ones go first, and then the oldest. Later records are always kept.
 pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained: usize) -> Vec<Digest> {
     let Some(mut listed) = records.get(at).and_then(|record| retained_digests(&record.metadata)) else {
         let surplus = (at + 1).saturating_sub(retained.max(1));
-        return records.drain(..surplus).map(|record| record.digest).collect();
+        let discard_one = |discarded| {
+            let abandoned = (0..at - discarded).find(|index| is_abandoned(records, *index));
+            records.remove(abandoned.unwrap_or(0))
+        };
+        return (0..surplus).filter_map(discard_one).map(|record| record.digest).collect();
     };
     let unlisted: Vec<usize> =
         (0..at).rev().filter(|index| !listed.remove(&records[*index].content_digest())).collect();
     unlisted.into_iter().filter_map(|index| records.remove(index)).map(|record| record.digest).collect()
+}
+
+/// Returns whether the next record, of a later epoch, has written the round of `records[index]` again with other bytes.
+/// A gossip replica keeps a write before it is acknowledged, so it may have one that its successor never saw.
+fn is_abandoned(records: &VecDeque<Record>, index: usize) -> bool {
+    let (Some(record), Some(next)) = (records.get(index), records.get(index + 1)) else { return false };
+    let is_written_again = (next.id.round, next.id.phase) <= (record.id.round, record.id.phase);
+    record.id.slot.is_state() && is_written_again && next.content_digest() != record.content_digest()
 }
 
 /// The newest acknowledged checkpoints of every slot.
@@ -288,6 +300,19 @@ mod tests {
         assert_eq!(acknowledged.replace_older(at(2).id, 1), vec![at(1).digest]);
         let left: Vec<Record> = acknowledged.records().cloned().collect();
         assert_eq!(left, [at(2), at(3)], "newer ones may not be on enough nodes yet");
+    }
+
+    #[test]
+    fn a_write_that_was_never_acknowledged_displaces_no_acknowledged_one() {
+        let mut acknowledged = Acknowledged::new(3);
+        let [first, abandoned, second, third] = [(1, 1, 1), (1, 2, 2), (2, 2, 3), (2, 3, 4)]
+            .map(|(counter, round, content)| record(counter, round, Phase::AggregateFit, content));
+        for record in [&first, &abandoned, &second, &third] {
+            acknowledged.merge(record.clone());
+        }
+
+        assert_eq!(acknowledged.replace_older(third.id, 3), [abandoned.digest]);
+        assert!(acknowledged.records().eq([&first, &second, &third]));
     }
 
     #[test]
