@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use transport::{Class, Refusal, TransportError};
 
-use super::event::Event;
+use super::event::{Event, MISSED_DEADLINE};
 use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, Stopped};
 use super::policy::Fitness;
 use super::protocol::{self, Answer, Cause, Contribution, FitResult, Instruction, Missing};
@@ -230,7 +230,7 @@ impl Leadership<'_> {
         // them.
         drop(sending);
         for worker in missing {
-            let reason = "no result before the round's deadline".to_owned();
+            let reason = MISSED_DEADLINE.to_owned();
             self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
         }
 

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 /// Receives the events of a node, in order, from any thread. Must not block.
 pub type Events = Arc<dyn Fn(Event) + Send + Sync>;
 
+/// The `reason` of [`Event::WorkerFailed`] for a worker that the round went on without.
+pub const MISSED_DEADLINE: &str = "no result before the round's deadline";
+
 /// A progress report from one node of a federated job. Fields ending in `_ns` are in nanoseconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]

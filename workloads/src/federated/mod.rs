@@ -55,7 +55,7 @@ pub use engine_builtin::BuiltinEngine;
 #[cfg(feature = "torch")]
 pub use engine_torch::TorchEngine;
 pub use evaluator::{Evaluator, Score, TestSet};
-pub use event::{Event, Events};
+pub use event::{Event, Events, MISSED_DEADLINE};
 pub use fit_time::{FitTime, FitTimeSampler};
 pub use learner::{Learner, LearnerError, Update};
 pub use local::{LocalError, LocalLearner};

@@ -24,7 +24,7 @@ use schema::units::{nanoseconds, show_ns};
 use stats::median;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use workloads::federated::{Config, EngineKind, Event};
+use workloads::federated::{Config, EngineKind, Event, MISSED_DEADLINE};
 
 use self::curve::{Curve, FinalModel, discard_undone_rounds};
 use self::evaluation::Evaluation;
@@ -426,7 +426,7 @@ impl Federated {
             NodeEvent::Federated(Event::CheckpointPut { id, .. }) if id.slot.is_state() => {
                 self.history.put(*id)
             }
-            NodeEvent::Federated(Event::WorkerFailed { reason, .. }) if reason.ends_with("deadline") => {
+            NodeEvent::Federated(Event::WorkerFailed { reason, .. }) if reason == MISSED_DEADLINE => {
                 self.late_updates += 1;
             }
             NodeEvent::Federated(Event::RoundFinished {
