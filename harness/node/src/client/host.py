@@ -132,7 +132,7 @@ def unpack(result: Any, method: str, first: str) -> tuple[Any, int, Message]:
         raise Mistake(f"{method}() must return {first}, the number of examples, and a dict of metrics")
     if not (isinstance(result[1], (int, float, np.number)) and 0 <= result[1] < MAX_EXAMPLES):
         raise Mistake(f"{method}() returned {result[1]!r} as its number of examples")
-    if result[1] % 1:
+    if not float(result[1]).is_integer():
         raise Mistake(
             f"{method}() returned {result[1]} as its number of examples, which is not a whole number; "
             f"return {first} first, and the number of examples second"
