@@ -82,7 +82,7 @@ pub enum StoreEvent {
     /// That transfer has failed.
     LeadershipTransferFailed { epoch: Epoch, to: NodeId, reason: String },
     /// The admission status of this node or of a peer has changed, for example because the node is waiting
-    /// for its peers before it starts. See [`admission`](crate::node::admission).
+    /// for its peers before it starts.
     Admission { state: AdmissionState },
     /// This node's disk failed, or recovered.
     Disk {

@@ -20,7 +20,7 @@ pub enum Guarantee {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guarantees {
     /// The record of every acknowledged checkpoint is stored at least this safely. So are its bytes, unless there is a
-    /// number of [`replicas`](Self::replicas). A [`Receipt`] says where the bytes are.
+    /// number of [`replicas`](Self::replicas). A [`Receipt`](crate::Receipt) says where the bytes are.
     pub acknowledged: Guarantee,
     /// How many voters it takes to acknowledge a write.
     pub quorum: u32,

@@ -10,7 +10,7 @@ use crate::checkpoint::HeldCheckpoint;
 /// One node's view of its role and its peers.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Status {
-    /// The newest acknowledged checkpoint of [`Slot::Global`] whose bytes are on this node.
+    /// The newest acknowledged checkpoint of [`Slot::Global`](crate::Slot::Global) whose bytes are on this node.
     pub held: Option<HeldCheckpoint>,
     /// Whether this node learns of every acknowledged checkpoint. If not, it asks the aggregator for a list.
     pub knows_all_records: bool,

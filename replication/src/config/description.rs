@@ -7,7 +7,8 @@ use crate::config::payload::Payload;
 
 /// The static properties of a backend: its name, options, defaults and capabilities.
 ///
-/// See [`backends`](crate::backend::backends) for the list, and [`Rules`] for properties that depend on the settings.
+/// See [`backends`](crate::backend::backends) for the list, and [`Rules`](crate::backend::Rules) for properties that
+/// depend on the settings.
 #[derive(Debug)]
 pub struct Description {
     /// The name used on command lines and in results.
@@ -34,8 +35,9 @@ pub struct Description {
     pub has_log: bool,
     /// Whether the backend selects nodes by their [resources](crate::config::resources::Resources).
     pub ranks_nodes: bool,
-    /// Whether the backend supports the [`Autopilot`]: it reports [`Status::voters`](crate::Status::voters), and
-    /// handles [`Request::Demote`](crate::protocol::members::Request::Demote), `Promote` and `Swap`.
+    /// Whether the backend supports the [`Autopilot`](super::Autopilot): it reports
+    /// [`Status::voters`](crate::Status::voters), and handles
+    /// [`Request::Demote`](crate::protocol::members::Request::Demote), `Promote` and `Swap`.
     pub demotes_voters: bool,
     /// Whether a spare node takes the place of a demoted voter.
     pub replaces_voters: bool,

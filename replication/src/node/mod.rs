@@ -1,6 +1,6 @@
 //! Starts a complete [`Node`] from a [`NodeConfig`].
 //!
-//! Starting a node binds its network, opens its disk, waits for [admission] to the cluster
+//! Starting a node binds its network, opens its disk, waits for admission to the cluster
 //! and opens the store. The daemon, the benchmark and the simulation all start nodes this way; they differ
 //! only in [`Network`] and [`Disk`].
 

@@ -37,7 +37,7 @@ const MAX_FULL_DISK_PAUSE: Duration = Duration::from_secs(600);
 
 pub(crate) type Tasks = Mutex<JoinSet<()>>;
 
-/// What a [`Protocol`] gets from its store. Clones share their state.
+/// What a [`Protocol`](super::Protocol) gets from its store. Clones share their state.
 #[derive(Clone)]
 pub struct Context {
     /// The nodes and timers. A joining node is not among the nodes.

@@ -99,7 +99,7 @@ pub trait Protocol: Any + fmt::Display + Send + Sync {
         None
     }
 
-    /// Answers a peer's request whose tag is not one of the store's own in [`wire`].
+    /// Answers a peer's request whose tag is not one of the store's own in [`wire`](crate::net::wire).
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal>;
 
     /// Returns what the protocol guarantees with its current members.

@@ -239,8 +239,7 @@ impl ChunkFile {
         Ok(buffer)
     }
 
-    /// Writes `bytes`, and extends the file if necessary. They are durable after the next
-    /// [`sync`](Self::sync).
+    /// Writes `bytes`, and extends the file if necessary. They are durable after the next sync.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
         let reserve = match &self.backing {
             Backing::File(file) => require_reserve(file),

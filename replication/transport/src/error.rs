@@ -14,8 +14,9 @@ pub enum TransportError {
     /// The peer received the request and refused it.
     #[error("node {peer} refused the request: {reason}")]
     Refused { peer: NodeId, reason: String },
-    /// The request exceeds a limit, and was not sent. From [`Transport::request_within`], it can also mean that
-    /// the response exceeds the caller's limit, and was not read.
+    /// The request exceeds a limit, and was not sent. From
+    /// [`request_within`](crate::Transport::request_within), it can also mean that the response exceeds the
+    /// caller's limit, and was not read.
     #[error("a frame of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         bytes: u64,
@@ -26,8 +27,8 @@ pub enum TransportError {
     Closed,
 }
 
-/// The error with which a [`Handler`] rejects a request. Its text is sent to the peer, so it must not contain
-/// secrets.
+/// The error with which a [`Handler`](crate::Handler) rejects a request. Its text is sent to the peer, so it must
+/// not contain secrets.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct Refusal(pub String);

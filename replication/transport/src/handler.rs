@@ -8,7 +8,7 @@ use support::NodeId;
 use crate::error::Refusal;
 use crate::frame::{self, Frame};
 
-/// What an untrusted peer may use of a [`quic`] endpoint. It shares none of this with other peers.
+/// What an untrusted peer may use of a [`quic`](crate::quic) endpoint. It shares none of this with other peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budget {
     /// Maximum number of connections that the peer has dialled, including new and replaced ones.
@@ -19,14 +19,14 @@ pub struct Budget {
     pub timeout: Duration,
 }
 
-/// Serves the requests that arrive at a [`Transport`].
+/// Serves the requests that arrive at a [`Transport`](crate::Transport).
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request. `from` is authenticated by the peer's key. The future is dropped if the
     /// peer cancels the request.
     ///
     /// # Errors
-    /// A refusal, which the peer sees as [`TransportError::Refused`].
+    /// A refusal, which the peer sees as [`TransportError::Refused`](crate::TransportError::Refused).
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal>;
 
     /// Returns the limits of `peer`, or `None` if it is trusted. The result for a peer must not change.

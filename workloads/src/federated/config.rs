@@ -42,7 +42,7 @@ pub enum Policy {
     First,
     /// The node with the lowest mean round-trip time to its peers.
     Latency,
-    /// The node with the highest suitability score (see [`replication::store::suitability`]).
+    /// The node with the highest [score of its resources](replication::config::Resources::score).
     Suitability,
     /// The aggregator role rotates through all nodes at a fixed interval (Behera et al. 2021).
     Rotate {

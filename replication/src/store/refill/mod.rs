@@ -1,5 +1,5 @@
 //! How a backend rebuilds a lost store (a *refill*) from the stores of its peers (the *donors*). This module
-//! only computes the new content; [`admission`](crate::node::admission) does the I/O.
+//! only computes the new content; the [node](crate::node) does the I/O.
 //!
 //! The lost store may have been part of any quorum. If every quorum includes at least one donor, then the
 //! donors together know every vote and every write in which the lost store took part. This is the recovery
