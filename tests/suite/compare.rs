@@ -173,7 +173,7 @@ fn reuse_is_matched_and_a_difference_that_was_asked_for_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let inline = "raft --payload inline --durability disk";
     let compared = Compared::run(dir.path(), &format!("raft '{inline}' etcd {SMALL} --parameter-bytes 40kB"));
-    compared.assert_says("`--no-reuse`, ");
+    compared.assert_says("`--no-reuse`");
     compared.assert_says(&format!("`--durability` is memory for raft, but disk for {inline}."));
     compared.assert_says("Left out etcd: --backend etcd: a real system cannot be simulated");
 
@@ -187,7 +187,7 @@ fn raft_sends_about_as_much_as_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let compared = Compared::run(dir.path(), "raft etcd --nodes 3 --repetitions 1 --parameter-bytes 1MB");
     compared.assert_says("`--durability disk`");
-    compared.assert_says("`--no-reuse`, ");
+    compared.assert_says("`--no-reuse`");
 
     let ratio = compared.value("etcd", "store traffic") / compared.value("raft", "store traffic");
     assert!((0.5..2.0).contains(&ratio), "{ratio}");

@@ -32,7 +32,7 @@ fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {
         let results = testbed.await_results(name, &mut run);
         testbed.await_rounds(&results, 2);
         for host in 1..=HOSTS {
-            assert_eq!(testbed.files(host).len(), 1, "{name}: the store of host {host}");
+            assert_eq!(testbed.files(host).len(), 2, "{name}: the store and the models of host {host}");
         }
         end(&testbed, &mut run);
         let expected = match name {
