@@ -116,7 +116,7 @@ pub(crate) fn details(sweep: &Sweep) -> Vec<Table> {
 fn split(cells: &[&Cell], metrics: &[Metric], show: fn(&Cell, Metric) -> String) -> Vec<Table> {
     let mut metrics = metrics.to_vec();
     metrics.retain(|metric| {
-        let is_outcome = matches!(metric, Metric::SameModel | Metric::ReachedTarget);
+        let is_outcome = matches!(metric, Metric::Accuracy | Metric::SameModel | Metric::ReachedTarget);
         cells.iter().filter_map(|cell| cell.value(*metric)).any(|value| is_outcome || value != 0.0)
     });
     metrics.chunks(METRICS_PER_TABLE).map(|metrics| by_cell(cells, metrics, show)).collect()
