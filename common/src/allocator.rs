@@ -6,15 +6,11 @@
 //! override the options that are set here.
 
 use std::alloc::{GlobalAlloc, Layout};
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mimalloc::MiMalloc;
-
-// The numbers of mimalloc's options, copied from `mi_option_e` in mimalloc.h because the Rust bindings do not
-// export them. The numbers are stable across versions.
-const ARENA_EAGER_COMMIT: c_int = 4;
-const PURGE_DELAY: c_int = 15;
+use mimalloc::sys::{mi_option_arena_eager_commit, mi_option_purge_delay, mi_option_set_default};
 
 /// How long mimalloc keeps freed memory for reuse. Without this delay, every new stream buffer causes page
 /// faults, and small operations cost a fifth more processor time.
@@ -28,10 +24,6 @@ const PAGE_BYTES: usize = 64 << 10;
 
 static IS_NODE: AtomicBool = AtomicBool::new(false);
 
-unsafe extern "C" {
-    fn mi_option_set_default(option: c_int, value: c_long);
-}
-
 /// The global allocator of the `checkpoint-store` and `harness` programs.
 #[derive(Debug)]
 pub struct Allocator;
@@ -40,7 +32,7 @@ pub struct Allocator;
 /// only before the first allocation, so a program must call the function from its `.init_array` section.
 pub extern "C" fn before_main() {
     // SAFETY: this only stores a number, and no other thread exists yet.
-    unsafe { mi_option_set_default(ARENA_EAGER_COMMIT, 0) };
+    unsafe { mi_option_set_default(mi_option_arena_eager_commit, 0) };
 }
 
 /// Makes this process return freed memory to the system promptly.
@@ -49,7 +41,7 @@ pub extern "C" fn before_main() {
 /// No other thread may be running: mimalloc's options are not synchronised.
 pub unsafe fn configure_for_node() {
     // SAFETY: this only stores a number, and the caller rules out concurrent readers.
-    unsafe { mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
+    unsafe { mi_option_set_default(mi_option_purge_delay, PURGE_DELAY_MS) };
     IS_NODE.store(true, Ordering::Relaxed);
 }
 

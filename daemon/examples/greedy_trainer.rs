@@ -46,7 +46,7 @@ struct Host<'a> {
 
 impl Host<'_> {
     async fn burden(&self) {
-        for attempt in 1.. {
+        for attempt in 1..=u64::MAX {
             let connections =
                 tokio::try_join!(self.connect(Lane::Control, attempt), self.connect(Lane::Bulk, attempt));
             if let Ok((control, bulk)) = connections {

@@ -35,7 +35,6 @@ use schema::exit;
 ///
 /// Call it on the main thread, before any other thread is started. Invoke [`use_allocator!`] in the same
 /// program, or its measurements are not comparable with those of `harness`.
-#[must_use]
 pub fn main() -> ExitCode {
     support::supervisor::silence_supervised_panics();
     // The trainers of a Flower run are daemons, which the controller starts from this executable.

@@ -5,7 +5,6 @@
 pub mod peer;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -347,11 +346,7 @@ async fn serve_one(stream: Box<dyn Socket>, user: Option<User>, service: Router,
     }
 }
 
-async fn respond(
-    service: Router,
-    request: Request<Incoming>,
-    within: Duration,
-) -> Result<Response<Body>, Infallible> {
+async fn respond(service: Router, request: Request<Incoming>, within: Duration) -> Result<Response<Body>, !> {
     match timeout(within, service.oneshot(request)).await {
         Ok(answer) => answer,
         Err(_) => {

@@ -172,7 +172,6 @@ impl Cli {
     }
 
     /// Runs the command, and prints its error if it fails.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         arguments::hide_configs();
         ExitCode::from(self.command.run().unwrap_or_else(|error| {

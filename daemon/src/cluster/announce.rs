@@ -4,7 +4,6 @@
 //! directory has changed, and the trainer then asks all hosts.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,7 +53,7 @@ impl Cluster {
     }
 
     /// Tells the connected trainers of each change of the directory. The others ask when they connect.
-    pub(crate) async fn announce_changes(&self) -> Infallible {
+    pub(crate) async fn announce_changes(&self) -> ! {
         let transport = &self.planes.learning;
         let announce = |node| transport.request_within(node, Class::LearningControl, Directory::message(), 0);
         let mut file = self.file.subscribe();
@@ -66,7 +65,7 @@ impl Cluster {
 
             let announcing = async {
                 join_all(trainers.map(announce)).await;
-                std::future::pending::<Infallible>().await
+                std::future::pending::<!>().await
             };
             let changed = async {
                 while self.directory() == announced {

@@ -1,6 +1,5 @@
 //! Adds and removes hosts and trainers. The leader performs these operations, one at a time.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -200,7 +199,7 @@ impl Cluster {
 
     /// Runs forever. While this host is the leader, marks each joining host that has become a voter as a full
     /// member, and removes the old host that the new member replaces, if any.
-    pub(crate) async fn complete_joins(&self, node: &Node) -> Infallible {
+    pub(crate) async fn complete_joins(&self, node: &Node) -> ! {
         let mut epochs = node.store.aggregator();
         let mut file = self.file.subscribe();
         loop {

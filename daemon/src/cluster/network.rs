@@ -4,7 +4,6 @@
 //! it even without a leader, and so that it can have the leader record its new address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,7 +154,7 @@ impl Cluster {
     }
 
     /// Has the leader record the `advertised` addresses of this host, and from then on where its peers see it.
-    pub(crate) async fn publish_address(&self, advertised: Option<AddressList>) -> Infallible {
+    pub(crate) async fn publish_address(&self, advertised: Option<AddressList>) -> ! {
         let node = self.local.node;
         if let Some(address) = advertised {
             let is_pending = || self.roster().host(node).is_some_and(|own| own.address != address);
@@ -241,7 +240,7 @@ impl Cluster {
             .collect()
     }
 
-    pub(crate) async fn accept_tunnels(&self) -> Infallible {
+    pub(crate) async fn accept_tunnels(&self) -> ! {
         let mut file = self.file.subscribe();
         loop {
             let ports = self.tcp_ports(&self.roster());
@@ -254,7 +253,7 @@ impl Cluster {
     }
 
     /// A port that cannot be bound does not stop the host, because most trainers do not need it.
-    async fn listen_on_tcp(&self, port: u16) -> Infallible {
+    async fn listen_on_tcp(&self, port: u16) -> ! {
         let address = SocketAddr::new(self.local.bind.learning.ip(), port);
         let mut has_warned = false;
         loop {

@@ -41,7 +41,7 @@ impl ProxySettings {
 
     fn is_exception(&self, host: &str) -> bool {
         let url = if host.contains(':') { format!("https://[{host}]") } else { format!("https://{host}") };
-        let matcher = Matcher::builder().https("proxy.invalid").no(&self.exceptions).build();
+        let matcher = Matcher::builder().https("proxy.invalid").no(&self.exceptions).build_lossy();
 
         // The matcher applies an asterisk only to names.
         self.exceptions.split(',').any(|entry| entry.trim() == "*")
@@ -66,7 +66,7 @@ fn parse(url: &str) -> Option<Proxy> {
         return None;
     }
 
-    let matcher = Matcher::builder().https(format!("http://{authority}")).build();
+    let matcher = Matcher::builder().https(format!("http://{authority}")).build_strict().ok()?;
     let parsed = matcher.intercept(&Uri::from_static("https://host.invalid"))?;
     let place = parsed.uri().authority()?;
     let host = Some(place.host()).filter(|host| !host.is_empty())?;

@@ -2,7 +2,6 @@
 //! person has accepted since.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -136,7 +135,7 @@ pub(super) async fn compare_machines(
     mut inputs: Inputs,
     mut presences: watch::Receiver<Presences>,
     warn: &(dyn Fn(String) + Sync),
-) -> Infallible {
+) -> ! {
     let mut present = BTreeSet::new();
     let mut answers = FuturesUnordered::new();
     let mut is_unsaved = false;

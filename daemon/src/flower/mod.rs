@@ -50,7 +50,6 @@ pub(crate) mod trainer;
 mod trust;
 mod worker;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -193,7 +192,7 @@ impl Loaded {
         participants: watch::Receiver<Participants>,
         log: Log,
         observer: Observer,
-    ) -> (Arc<Runtime>, impl Future<Output = Infallible> + Send) {
+    ) -> (Arc<Runtime>, impl Future<Output = !> + Send) {
         let Self { app, server: process, client, started } = self;
         let courier = Arc::new(jobs.node().courier(app.job().slot()));
         let (worker, working) =

@@ -3,7 +3,6 @@
 //! A host takes the current run from its replica of the [queue](crate::jobs::Jobs::queued_runs). A trainer has no
 //! replica, so it runs what the ServerApp's host offers, and downloads the app from there.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -91,7 +90,7 @@ impl Dispatcher {
         environment: &Environment,
         courier: &Arc<Courier>,
         log: &Log,
-    ) -> Infallible {
+    ) -> ! {
         let mut offered = self.offered.subscribe();
         loop {
             let current = offered.borrow_and_update().clone().map(|offer| offer.run);
@@ -135,7 +134,7 @@ impl Dispatcher {
         jobs: &Arc<Jobs>,
         participants: &watch::Receiver<Participants>,
         log: &Log,
-    ) -> Infallible {
+    ) -> ! {
         let started = Instant::now();
         log("this host runs the Flower apps that `checkpoint-store submit` sends".into());
 
@@ -222,7 +221,7 @@ async fn next_run(jobs: &Jobs, known: Option<&Run>) -> Option<Run> {
 }
 
 /// Tells the other hosts why this one cannot run `run`, and ends the run once none of them can.
-async fn give_up(jobs: &Jobs, run: &Run, reason: String) -> Infallible {
+async fn give_up(jobs: &Jobs, run: &Run, reason: String) -> ! {
     jobs.accept_runs(Some(RunFailure {
         run: run.clone(),
         reason: reason.lines().next().unwrap_or_default().into(),

@@ -1,7 +1,6 @@
 //! Runs the ServerApp while this host holds the job's lease. At other times, keeps a Python process ready
 //! with the app imported, so that a failover is fast.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,7 +73,7 @@ impl Server {
     }
 
     /// Runs the ServerApp whenever the job needs it, first in `process`.
-    pub(super) async fn run(&self, mut process: Option<Process>) -> Infallible {
+    pub(super) async fn run(&self, mut process: Option<Process>) -> ! {
         let jobs = &self.host.jobs;
         let job = self.host.app.job();
         loop {
@@ -113,7 +112,8 @@ impl Server {
 
             let (mut claim, token) = self.acquire(job, &mut has_run).await;
             self.is_serving.send_replace(true);
-            let start_up = Some(self.started + START_UP).filter(|_| !std::mem::replace(&mut has_run, true));
+            let start_up = (!has_run).then_some(self.started + START_UP);
+            has_run = true;
 
             let mut lease = claim.state.clone();
             let stopped = async move {

@@ -11,7 +11,6 @@
 //! chunk store. If they fail or take too long, step 3 fetches the missing chunks from the server.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -39,10 +38,10 @@ const GRACE: Duration = Duration::from_secs(5);
 const REST_FACTOR: u32 = 10;
 
 /// Closes when a trainer has the arrays, or should fetch the rest from the server.
-pub(super) type Prefetched = oneshot::Receiver<Infallible>;
+pub(super) type Prefetched = oneshot::Receiver<!>;
 
 /// Trainers that download from one host, each with the other end of its [`Prefetched`].
-type Group = Vec<(NodeId, oneshot::Sender<Infallible>)>;
+type Group = Vec<(NodeId, oneshot::Sender<!>)>;
 
 /// Divides `trainers` into one group for the server, which comes first and is never the largest, and one for
 /// each helper that is used. Returns no groups if no helper is worth using.

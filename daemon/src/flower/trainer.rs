@@ -2,7 +2,6 @@
 //! connections to the hosts, so it needs no open port.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -170,7 +169,7 @@ async fn dial(
     proxies: &ProxySettings,
     trust: &Trust,
     log: &Log,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     let mut directory = trust.directory();
     let mut rumour = trust.rumour();
     let mut remembered = None;
@@ -213,7 +212,7 @@ fn peers_of(directory: &Directory, sources: &[&Directory], proxies: &ProxySettin
 }
 
 /// Logs why a host is not reached, and why the trainer obeys none. Any host may run the next round.
-async fn log_problems(transport: &QuicTransport, trust: &Trust, log: &Log) -> Infallible {
+async fn log_problems(transport: &QuicTransport, trust: &Trust, log: &Log) -> ! {
     let mut logged = BTreeSet::new();
     let mut was_connected = Vec::new();
     loop {

@@ -1,7 +1,6 @@
 //! Finds out which hosts a trainer may obey. [`Directory`] has the rules.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -102,7 +101,7 @@ impl Trust {
     }
 
     /// Polls the hosts whenever one connects, disconnects or announces a change.
-    pub(super) async fn maintain(&self) -> Infallible {
+    pub(super) async fn maintain(&self) -> ! {
         let mut connected = self.transport.connected();
         loop {
             let known = self.directory.borrow().clone();

@@ -1,7 +1,6 @@
 //! Receives the ServerApp's messages, and passes them to this machine's ClientApp one at a time.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,7 +103,7 @@ impl Worker {
         courier: Arc<Courier>,
         log: Log,
         observer: Observer,
-    ) -> (Arc<Self>, impl Future<Output = Infallible> + Send) {
+    ) -> (Arc<Self>, impl Future<Output = !> + Send) {
         let (tasks, queue) = mpsc::channel(QUEUED_MESSAGES);
         let presence = watch::Sender::new(match &process {
             Some(process) => presence_of(process),
@@ -141,7 +140,7 @@ impl Worker {
         process: Option<Process>,
         courier: Arc<Courier>,
         log: Log,
-    ) -> (Arc<Self>, impl Future<Output = Infallible> + Send) {
+    ) -> (Arc<Self>, impl Future<Output = !> + Send) {
         Self::new(app, false, process, courier, log, Arc::new(drop))
     }
 

@@ -1,7 +1,6 @@
 //! Takes this host's claims for leases, and reports them to the leader.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
@@ -27,7 +26,7 @@ impl Jobs {
 
     /// Periodically reports this host's lease claims to the leader. A host without claims reports only once
     /// to each new leader.
-    pub(super) async fn report_claims(&self) -> Infallible {
+    pub(super) async fn report_claims(&self) -> ! {
         let mut epochs = self.store().aggregator();
         loop {
             let current = *epochs.borrow_and_update();

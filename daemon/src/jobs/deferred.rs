@@ -4,7 +4,6 @@
 //! again on behalf of its former holder. The lease's token then decides, as for any write, whether they are stored.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use replication::StoreError;
@@ -150,7 +149,7 @@ impl Jobs {
     }
 
     /// Runs forever. Covers the releases that get no answer before the host is killed, and the leases that are lost.
-    pub(super) async fn keep_persisting_deferred(&self) -> Infallible {
+    pub(super) async fn keep_persisting_deferred(&self) -> ! {
         loop {
             sleep(PERSIST_INTERVAL).await;
             self.persist_all_deferred().await;

@@ -1,7 +1,6 @@
 //! The requests of a lease holder on this host: its saves, their replication, and the release of its lease.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -220,7 +219,7 @@ impl Jobs {
     }
 
     /// Runs forever. Works on all leases at once, so that a large checkpoint does not hold up other jobs.
-    pub(super) async fn store_deferred(&self) -> Infallible {
+    pub(super) async fn store_deferred(&self) -> ! {
         let mut busy = BTreeSet::new();
         let mut working = FuturesUnordered::new();
         loop {

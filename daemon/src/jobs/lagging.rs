@@ -4,7 +4,6 @@
 //! its successor must know that there are saves to wait for.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -29,7 +28,7 @@ fn summary(report: &Claims) -> Vec<(u64, u64, u64)> {
 
 impl Jobs {
     /// Runs forever. Sends nothing while the replicas keep up.
-    pub(super) async fn announce_lags(&self) -> Infallible {
+    pub(super) async fn announce_lags(&self) -> ! {
         let mut told = BTreeMap::new();
         loop {
             sleep(CLAIM_INTERVAL).await;

@@ -65,7 +65,6 @@ mod space;
 mod writes;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -297,7 +296,7 @@ impl Jobs {
 
     /// Runs forever. Renews this host's leases, and gives up leases and leadership while the host has a
     /// [problem](Self::problem).
-    pub async fn maintain_leases(&self) -> Infallible {
+    pub async fn maintain_leases(&self) -> ! {
         tokio::select! {
             biased;
             never = Box::pin(self.monitor()) => never,

@@ -1,7 +1,6 @@
 //! Checks this host's disk and its connections, and carries out the decisions of [`Fitness`](super::Fitness).
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -49,7 +48,7 @@ impl Jobs {
     }
 
     /// Runs forever. Each activity has its own loop, because all but the decisions may wait for a long time.
-    pub(super) async fn monitor(&self) -> Infallible {
+    pub(super) async fn monitor(&self) -> ! {
         tokio::select! {
             biased;
             never = self.keep_probing_disk() => never,
@@ -59,7 +58,7 @@ impl Jobs {
         }
     }
 
-    async fn keep_probing_disk(&self) -> Infallible {
+    async fn keep_probing_disk(&self) -> ! {
         let mut since_page = 0;
         loop {
             since_page += 1;
@@ -77,7 +76,7 @@ impl Jobs {
         }
     }
 
-    async fn keep_surveying(&self) -> Infallible {
+    async fn keep_surveying(&self) -> ! {
         let timers = [&self.node.planes.learning, &self.node.planes.replication]
             .map(|plane| Timers::new(plane.clone()));
         loop {
@@ -97,7 +96,7 @@ impl Jobs {
         self.claims.is_empty() && leader.is_some_and(|leader| self.fitness.lock().reached(leader))
     }
 
-    async fn keep_deciding(&self) -> Infallible {
+    async fn keep_deciding(&self) -> ! {
         let mut progress = 0;
         loop {
             self.decide(&mut progress);
@@ -105,7 +104,7 @@ impl Jobs {
         }
     }
 
-    async fn transfer_leadership_when_unfit(&self) -> Infallible {
+    async fn transfer_leadership_when_unfit(&self) -> ! {
         let mut problems = self.problems();
         loop {
             // A problem is acted on at once. A slow disk is none, and can wait for the next survey.

@@ -4,7 +4,6 @@
 //! Until then, a failover needs the latter. So the leader removes them afterwards, by rewriting each retained checkpoint
 //! without its [`REPLAY_FOLDER`]. The next leader continues if that is interrupted.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
@@ -32,7 +31,7 @@ struct RunFile {
 
 impl Jobs {
     /// Runs forever. While this host leads, frees what finished jobs no longer need.
-    pub(crate) async fn free_finished_jobs(&self) -> Infallible {
+    pub(crate) async fn free_finished_jobs(&self) -> ! {
         loop {
             let _ = timeout(SWEEP_INTERVAL, self.released.notified()).await;
             let Ok(leader) = self.as_leader() else { continue };

@@ -142,7 +142,7 @@ impl ChunkFile {
     fn new(name: String, backing: Backing) -> Result<Self, StorageError> {
         let length = match &backing {
             Backing::File(file) => file.metadata().map(|metadata| metadata.len()),
-            Backing::Simulated(backend) => backend.len(),
+            Backing::Simulated(backend) => backend.len().map_err(io::Error::from),
             Backing::Absent => Ok(0),
         };
         let length = Mutex::new(length.map_err(|error| explain(&name, &error))?);
@@ -276,7 +276,7 @@ impl ChunkFile {
                     backend.set_len(end)?;
                     *length = end;
                 }
-                backend.write(offset, bytes)
+                Ok(backend.write(offset, bytes)?)
             }
             Backing::Absent => Err(ErrorKind::NotFound.into()),
         });
@@ -326,7 +326,7 @@ impl ChunkFile {
                     ranges.iter().for_each(|range| start_writeback(file, range));
                     file.sync_data()
                 }
-                Backing::Simulated(backend) => backend.sync_data(),
+                Backing::Simulated(backend) => backend.sync_data().map_err(io::Error::from),
                 Backing::Absent => Ok(()),
             };
             synced.map_err(io::Error::other)
@@ -358,7 +358,7 @@ impl ChunkFile {
         }
         let truncated = match &self.backing {
             Backing::File(file) => file.set_len(bytes),
-            Backing::Simulated(backend) => backend.set_len(bytes),
+            Backing::Simulated(backend) => backend.set_len(bytes).map_err(io::Error::from),
             Backing::Absent => return,
         };
         // Failure is harmless: it only affects the apparent size of the file.

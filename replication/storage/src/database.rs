@@ -292,8 +292,7 @@ impl Database {
     fn load_from(medium: SharedBackend, file: String, on_damage: OnDamage) -> Result<Self, StorageError> {
         let name = file.clone();
         guarded(&name, || {
-            let io = |error| explain(&name, redb::Error::Io(error));
-            let length = medium.len().map_err(io)?;
+            let length = medium.len().map_err(|error| explain(&name, error))?;
             let has_wal = medium.mirror.is_some() || !redb_starts_at(&medium, 0);
             if has_wal && (1..=LOG_BYTES).contains(&length) {
                 return Err(StorageError::Damaged { file, reason: "it is too short".into() });

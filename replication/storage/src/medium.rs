@@ -10,7 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use redb::backends::FileBackend;
-use redb::{BackendError, DatabaseError, StorageBackend};
+use redb::{BackendError, StorageBackend};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
 
@@ -38,9 +38,9 @@ pub(super) struct SharedBackend {
 }
 
 impl SharedBackend {
-    pub(super) fn of_file(file: File) -> Result<Self, DatabaseError> {
-        let space = Arc::new(file.try_clone().map_err(redb::StorageError::from)?);
-        Ok(Self { file: Some(space), ..Self::of(Box::new(FileBackend::new(file)?)) })
+    pub(super) fn of_file(file: File) -> io::Result<Self> {
+        let space = Arc::new(file.try_clone()?);
+        Ok(Self { file: Some(space), ..Self::of(Box::new(FileBackend::new(file))) })
     }
 
     pub(super) fn of(backend: Box<dyn StorageBackend>) -> Self {
@@ -70,15 +70,15 @@ impl SharedBackend {
 }
 
 impl StorageBackend for SharedBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.backend.len()?.saturating_sub(self.start))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.backend.read(offset.saturating_add(self.start), out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let len = len.saturating_add(self.start);
         let before = self.backend.len()?;
         let Some(file) = self.file.as_ref().filter(|_| self.mirror.is_none() && len > before) else {
@@ -88,25 +88,25 @@ impl StorageBackend for SharedBackend {
             // The file system does not support allocation.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.backend.set_len(len),
             // A failed allocation may have extended the file by a part of the range.
-            Err(error) => self.backend.set_len(before).and(Err(error.into())),
+            Err(error) => self.backend.set_len(before).and(Err(io::Error::from(error).into())),
             Ok(()) => Ok(()),
         }
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         // After a failed sync, earlier writes may be lost. So hide the "disk full" error kind: the writer
         // would treat it as temporary and retry, but this error must be permanent.
-        self.backend.sync_data().map_err(|error| match error.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => io::Error::other(error),
-            _ => error,
+        self.backend.sync_data().map_err(io::Error::from).map_err(|error| match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => io::Error::other(error).into(),
+            _ => error.into(),
         })
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.backend.write(offset.saturating_add(self.start), data)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.base.close()
     }
 

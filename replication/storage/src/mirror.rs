@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 const PAGE_BYTES: usize = 4096;
 const HEADER_BYTES: usize = 16;
@@ -157,7 +157,8 @@ impl Mirror {
 
     fn read_array<const BYTES: usize>(&self, offset: u64) -> io::Result<[u8; BYTES]> {
         let mut bytes = [0; BYTES];
-        self.file.read(offset, &mut bytes).map(|()| bytes)
+        self.file.read(offset, &mut bytes)?;
+        Ok(bytes)
     }
 
     /// Reads a page and its copy. Fails with [`ErrorKind::InvalidData`] if both are known to be wrong.
@@ -247,7 +248,7 @@ impl Mirror {
         let mut copies = encode_copies(numbers.start, &pages);
         copies.resize(pages.len() * COPY_BYTES, 0);
         self.file.write(copy_offset(numbers.start), &copies)?;
-        self.file.sync_data()
+        Ok(self.file.sync_data()?)
     }
 
     fn write_pages(&self, mut first: u64, mut pages: &[Page]) -> io::Result<()> {
@@ -283,17 +284,17 @@ impl Mirror {
 
 /// The length of the file is always a whole number of pages.
 impl StorageBackend for Mirror {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(pages_in(self.file.len()?) * PAGE_BYTES as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let pages = self.read_pages(pages_of(offset, out.len()))?;
         out.copy_from_slice(&pages.as_flattened()[offset as usize % PAGE_BYTES..][..out.len()]);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let before = pages_in(self.file.len()?);
         let after = len.div_ceil(PAGE_BYTES as u64);
         self.file.set_len(file_bytes(after))?;
@@ -308,19 +309,19 @@ impl StorageBackend for Mirror {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let numbers = pages_of(offset, data.len());
         let start = offset as usize % PAGE_BYTES;
         if let (0, (pages, [])) = (start, data.as_chunks()) {
-            return self.write_pages(numbers.start, pages);
+            return Ok(self.write_pages(numbers.start, pages)?);
         }
 
         let mut pages = self.read_pages(numbers.clone())?;
         pages.as_flattened_mut()[start..][..data.len()].copy_from_slice(data);
-        self.write_pages(numbers.start, &pages)
+        Ok(self.write_pages(numbers.start, &pages)?)
     }
 }

@@ -4,7 +4,7 @@
 use std::io;
 
 use parking_lot::{Mutex, MutexGuard};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::medium::SharedBackend;
 
@@ -37,14 +37,14 @@ impl Overlay {
 }
 
 impl StorageBackend for Overlay {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.changes().length)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let changes = self.changes();
         let end = offset.checked_add(out.len() as u64).filter(|end| *end <= changes.length);
-        let end = end.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let end = end.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         let (stored, beyond) = out.split_at_mut((changes.visible.clamp(offset, end) - offset) as usize);
         self.file.read(offset, stored)?;
         beyond.fill(0);
@@ -59,18 +59,18 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let mut changes = self.changes();
         changes.length = length;
         changes.visible = changes.visible.min(length);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.changes().writes.push((offset, data.to_vec()));
         Ok(())
     }

@@ -148,7 +148,7 @@ fn a_write_that_the_device_has_lost_costs_nothing() {
         }
         let after = disk.database_file();
 
-        let blocks = before.chunks_exact(PAGE_BYTES).zip(after.chunks_exact(PAGE_BYTES)).enumerate();
+        let blocks = before.as_chunks::<PAGE_BYTES>().0.iter().zip(after.as_chunks().0).enumerate();
         for (block, (old, _)) in blocks.filter(|(_, (old, new))| old != new) {
             let mut content = after.clone();
             content[block * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(old);

@@ -4,7 +4,6 @@
 //! the source that has the most.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv6Addr};
 
 use tokio::sync::oneshot;
@@ -19,7 +18,7 @@ const MAX_HANDSHAKES_PER_SOURCE: usize = 16;
 /// Counts as a running handshake until it is dropped.
 #[derive(Debug)]
 pub(super) struct HandshakeSlot {
-    displaced: oneshot::Receiver<Infallible>,
+    displaced: oneshot::Receiver<!>,
 }
 
 impl HandshakeSlot {
@@ -37,7 +36,7 @@ impl HandshakeSlot {
 struct Running {
     source: Option<IpAddr>,
     /// Dropping it ends the handshake.
-    slot: oneshot::Sender<Infallible>,
+    slot: oneshot::Sender<!>,
 }
 
 /// The running incoming handshakes, oldest first.

@@ -227,7 +227,12 @@ fn liveness_protocol() -> Vec<u8> {
 
 /// Returns the cryptography provider for all connections. It is passed to rustls explicitly, because a
 /// library should leave the process-wide default to the application.
-fn provider() -> Arc<CryptoProvider> {
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
+    #[expect(
+        deprecated,
+        reason = "post-quantum keys would add 2 kB to every handshake on a slow link, and AWS-LC to every build"
+    )]
     let mut provider = rustls::crypto::ring::default_provider();
     if !has_aes_instructions() {
         provider

@@ -51,9 +51,7 @@ impl Signer for Keyring {
     fn sign(&self, message: &[u8]) -> Signature {
         let signed = self.own.sign(&[CONTEXT, message].concat());
         let mut halves = [[0; 32]; 2];
-        for (half, bytes) in halves.iter_mut().zip(signed.as_ref().chunks_exact(32)) {
-            half.copy_from_slice(bytes);
-        }
+        halves.as_flattened_mut().copy_from_slice(signed.as_ref());
         Signature(halves)
     }
 

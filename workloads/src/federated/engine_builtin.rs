@@ -80,7 +80,7 @@ fn forward(parameters: &[f32], pixels: &[f32]) -> Activations {
 fn cross_entropy(logits: &[f32], labels: &[u8]) -> (f64, Vec<f32>) {
     let mut loss = 0.0;
     let mut gradient = logits.to_vec();
-    for (row, label) in gradient.chunks_exact_mut(CLASSES).zip(labels) {
+    for (row, label) in gradient.as_chunks_mut::<CLASSES>().0.iter_mut().zip(labels) {
         let label = usize::from(*label);
         let largest = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         let own = row[label] - largest;

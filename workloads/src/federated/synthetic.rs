@@ -105,7 +105,8 @@ pub(super) fn render(seed: u64, split: Split, index: u32, pixels: &mut [u8; PIXE
     let brightness = rng.random_range(118..138);
 
     rng.fill_bytes(pixels);
-    for (channel, plane) in pixels.chunks_exact_mut((SIDE * SIDE) as usize).enumerate() {
+    let (planes, _) = pixels.as_chunks_mut::<{ (SIDE * SIDE) as usize }>();
+    for (channel, plane) in planes.iter_mut().enumerate() {
         let shade = brightness + tint(class, channel) + rng.random_range(-OWN_TINT..=OWN_TINT);
         let colour = contrast * COLOURS[class % 5][channel] / 100;
         for (at, pixel) in (0..).zip(plane) {
@@ -187,8 +188,9 @@ mod tests {
         let colours = |split, range: std::ops::Range<u32>| -> Vec<(usize, [f64; 3])> {
             let examples = source.read(split, &range.collect::<Vec<_>>()).unwrap();
             let mean = |plane: &[u8]| plane.iter().map(|x| f64::from(*x)).sum::<f64>() / plane.len() as f64;
-            let colour = |image: &[u8]| [0, 1, 2].map(|channel| mean(&image[channel * 1_024..][..1_024]));
-            let images = examples.pixels().chunks_exact(PIXELS).map(colour);
+            let colour =
+                |image: &[u8; PIXELS]| [0, 1, 2].map(|channel| mean(&image[channel * 1_024..][..1_024]));
+            let images = examples.pixels().as_chunks().0.iter().map(colour);
             examples.labels().iter().map(|label| usize::from(*label)).zip(images).collect()
         };
         let mut centres = [[0.0; 3]; 10];

@@ -333,7 +333,7 @@ pub(super) fn run_evaluate(
             return Err(EngineError::Cancelled);
         }
         batch.fill(examples, indices);
-        for (row, label) in logits(&batch)?.chunks_exact(CLASSES).zip(&batch.labels) {
+        for (row, label) in logits(&batch)?.as_chunks::<CLASSES>().0.iter().zip(&batch.labels) {
             evaluation.add(row, usize::from(*label));
         }
         if !evaluation.loss_sum.is_finite() {

@@ -159,7 +159,7 @@ impl Worker {
             node: learning.local(),
             learner: learner.clone(),
             store: store.clone(),
-            writes: Some(config.profile).filter(|_| !config.stateless),
+            writes: (!config.stateless).then_some(config.profile),
             courier,
             learning: learning.clone(),
             score: *score,

@@ -1,7 +1,6 @@
 //! Carries out the saves of `--every`, when [`Pace`] says so.
 
 use std::cell::{Ref, RefCell};
-use std::convert::Infallible;
 
 use anyhow::anyhow;
 use tokio::time::{Instant, sleep};
@@ -36,7 +35,7 @@ impl<'a> Every<'a> {
     }
 
     /// The looks go on during a save, so that no pause seems shorter than it was.
-    pub(super) async fn run(&self) -> Infallible {
+    pub(super) async fn run(&self) -> ! {
         let looking = async {
             loop {
                 let begun = Instant::now();
@@ -68,7 +67,7 @@ impl<'a> Every<'a> {
         self.pace.borrow_mut().on_stop(Instant::now());
     }
 
-    async fn keep_saving(&self) -> Infallible {
+    async fn keep_saving(&self) -> ! {
         let mut reported_at: Option<Instant> = None;
         loop {
             sleep(SHORT_REST).await;

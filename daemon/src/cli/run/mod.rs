@@ -386,7 +386,7 @@ impl Runner {
         self.client.find_job(self.job()).await.ok()?
     }
 
-    async fn explain_wait(&self) -> std::convert::Infallible {
+    async fn explain_wait(&self) -> ! {
         let job = self.job();
         match self.status().await {
             Some(JobStatus { host: Some(host), .. }) => {

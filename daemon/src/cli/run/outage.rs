@@ -1,6 +1,5 @@
 //! Tells the user why the cluster keeps `run` waiting, and what to do about it.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -15,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs forever, and logs an outage whenever its causes change.
-pub(super) async fn explain_outages(client: &Client, job: &JobName) -> Infallible {
+pub(super) async fn explain_outages(client: &Client, job: &JobName) -> ! {
     let mut logged = None;
     loop {
         // One request to the leader costs less than the status, which polls every host.

@@ -5,7 +5,6 @@
 //! of a job that the cluster has lost.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -176,7 +175,7 @@ impl Runner {
     }
 
     /// Runs forever, and keeps the lineage in the folder's record up to date.
-    pub(super) async fn keep_recording_lineage(&self, lock: &Lock) -> Infallible {
+    pub(super) async fn keep_recording_lineage(&self, lock: &Lock) -> ! {
         loop {
             let is_known = self.record_lineage(lock).await.is_some();
             sleep(if is_known { LINEAGE_INTERVAL } else { FIRST_LINEAGE_INTERVAL }).await;

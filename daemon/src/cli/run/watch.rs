@@ -1,7 +1,6 @@
 //! Knows what the command has written into its folder, and warns if it never has that stored.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::Metadata;
 use std::io;
 use std::path::PathBuf;
@@ -39,9 +38,9 @@ impl<'a> Watch<'a> {
         Self { runner, restored_round, restored, started: SystemTime::now(), every }
     }
 
-    pub(super) async fn run(&self) -> Infallible {
+    pub(super) async fn run(&self) -> ! {
         if let Some(every) = &self.every {
-            return every.run().await;
+            every.run().await;
         }
         self.warn_unless_saved().await;
         std::future::pending().await

@@ -5,7 +5,6 @@ mod ending;
 mod nodes;
 mod outbox;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -276,7 +275,7 @@ impl Session {
         }
     }
 
-    async fn watch_disks(&self) -> Infallible {
+    async fn watch_disks(&self) -> ! {
         loop {
             let free_bytes = self.host.jobs.least_free_bytes().await;
             *self.free_bytes.lock() = free_bytes;

@@ -1,6 +1,5 @@
 //! Tracks which nodes are available to the ServerApp.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -53,7 +52,7 @@ pub(super) struct Nodes {
 }
 
 impl Session {
-    pub(super) async fn watch_nodes(&self) -> Infallible {
+    pub(super) async fn watch_nodes(&self) -> ! {
         let mut participants = self.host.participants.clone();
         loop {
             let Participants { nodes } = participants.borrow_and_update().clone();
@@ -84,7 +83,7 @@ impl Session {
         }
     }
 
-    async fn watch_node(&self, node: NodeId) -> Infallible {
+    async fn watch_node(&self, node: NodeId) -> ! {
         let transport = &self.host.jobs.node().planes.learning;
         let mut connected = transport.connected();
         let mut known = None;
@@ -253,7 +252,7 @@ impl Session {
         &self,
         mut presences: watch::Receiver<Presences>,
         mut nodes: Nodes,
-    ) -> Infallible {
+    ) -> ! {
         while presences.changed().await.is_ok() {
             let current = self.nodes();
             if current != nodes {

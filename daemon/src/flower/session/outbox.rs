@@ -1,7 +1,6 @@
 //! Delivers the ServerApp's messages, in order for each node, and passes the replies back.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use replication::NodeId;
@@ -28,7 +27,7 @@ pub(super) struct Outbox {
     pending: BTreeMap<u64, AbortHandle>,
     /// For each node, a channel that closes when the latest message to that node is answered. The next
     /// message waits for this, so that each node receives its messages in order.
-    last: BTreeMap<NodeId, oneshot::Receiver<Infallible>>,
+    last: BTreeMap<NodeId, oneshot::Receiver<!>>,
     /// The most recently sent arrays, oldest first. They are kept because a node requests new arrays as a
     /// difference from those that it received before.
     arrays: VecDeque<PinnedBlob>,

@@ -1,6 +1,5 @@
 //! Responses that stay open, and send JSON lines.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ pub(super) fn json_lines<T: Serialize>(
 ) -> Response {
     let line = move |value: T| {
         let _held = &place;
-        Ok::<_, Infallible>(serde_json::to_string(&value).unwrap_or_default() + "\n")
+        Ok::<_, !>(serde_json::to_string(&value).unwrap_or_default() + "\n")
     };
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines.map(line))).into_response()
 }

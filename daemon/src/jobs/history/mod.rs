@@ -14,7 +14,6 @@ mod attendance;
 mod journal;
 mod segment;
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use replication::checkpoint::{EPOCH_BOUND_KEY, RETAIN_KEY};
@@ -314,7 +313,7 @@ pub struct LogPart {
 impl Jobs {
     /// Runs forever, and adds what `journal` collects to the history of `job`, under the lease `token`. A journal
     /// must be used with only one lease.
-    pub async fn store_history(&self, job: &JobName, token: u64, journal: &Journal) -> Infallible {
+    pub async fn store_history(&self, job: &JobName, token: u64, journal: &Journal) -> ! {
         // The time by which the writes so far would be done at the sustained rate.
         let mut schedule = Instant::now();
         loop {

@@ -1,7 +1,7 @@
 //! Tells the official CIFAR-10 from other files of the same shape.
 
+use ring::digest::{self, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use workloads::federated::{DataError, Location, Split};
 
 use super::{FILE_RECORDS, hex};
@@ -56,9 +56,9 @@ impl Dataset {
 fn checksums(source: &Location) -> Result<Vec<String>, DataError> {
     let mut checksums = Vec::new();
     for split in [Split::Train, Split::Test] {
-        let mut files = vec![Sha256::new(); split.examples() as usize / FILE_RECORDS];
+        let mut files = vec![digest::Context::new(&SHA256); split.examples() as usize / FILE_RECORDS];
         source.scan(split, |index, record| files[index as usize / FILE_RECORDS].update(record))?;
-        checksums.extend(files.into_iter().map(hex));
+        checksums.extend(files.into_iter().map(|file| hex(file.finish())));
     }
     Ok(checksums)
 }

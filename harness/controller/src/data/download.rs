@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use schema::exit::Usage;
 use ureq::http::{Response, StatusCode, Uri, header};
+use ureq::tls::TlsConfig;
 use ureq::{Agent, Body};
 
 use super::proxy;
@@ -88,7 +89,9 @@ impl Download {
         }
 
         let timeout = Some(self.stall_timeout);
+        let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(transport::identity::provider());
         let config = Agent::config_builder()
+            .tls_config(tls.build())
             .proxy(proxy::for_url(&url, std::env::var_os)?)
             .http_status_as_error(false)
             .timeout_resolve(timeout)

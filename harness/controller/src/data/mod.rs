@@ -14,8 +14,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use ring::digest::{self, Digest, SHA256};
 use schema::exit::Usage;
-use sha2::{Digest as _, Sha256};
 use workloads::federated::shard::ShardId;
 use workloads::federated::{self, DataError, DatasetStatus, Location, Source};
 pub use workloads::federated::{ARCHIVE_SHA256 as OFFICIAL_SHA256, ARCHIVE_URL as OFFICIAL_URL};
@@ -150,7 +150,7 @@ fn open_part(path: &Path) -> Result<File, Usage> {
 
 /// Checks the checksum of `archive`, and leaves it at its start.
 fn verify(download: &Download, mut archive: &File) -> anyhow::Result<()> {
-    let mut hash = Sha256::new();
+    let mut hash = digest::Context::new(&SHA256);
     archive.rewind()?;
     let mut reader = io::BufReader::new(archive);
     while let bytes @ [_, ..] = reader.fill_buf().context("cannot read the download")? {
@@ -160,15 +160,15 @@ fn verify(download: &Download, mut archive: &File) -> anyhow::Result<()> {
     }
 
     let Download { url, sha256: expected, .. } = download;
-    let actual = hex(hash);
+    let actual = hex(hash.finish());
     if !actual.eq_ignore_ascii_case(expected) {
         bail!("{url} has the wrong checksum: SHA-256 expected {expected}, actual {actual}; nothing was kept");
     }
     Ok(archive.rewind()?)
 }
 
-fn hex(hash: Sha256) -> String {
-    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+fn hex(digest: Digest) -> String {
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the folder for the batch files, which must not exist yet.

@@ -45,7 +45,7 @@ enum Answer {
 fn serve(body: &[u8], answers: &[Answer]) -> (Download, Receiver<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/archive.tar.gz", listener.local_addr().unwrap());
-    let download = Download::new(url, hex(Sha256::new_with_prefix(body)));
+    let download = Download::new(url, hex(digest::digest(&SHA256, body)));
 
     let (asked, requests) = mpsc::channel();
     let (body, answers) = (body.to_vec(), answers.to_vec());

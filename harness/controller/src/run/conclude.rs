@@ -155,8 +155,8 @@ impl Controller {
             workload: plan.workload.settings().name().into(),
             backend: plan.server(),
             delivery: plan.backend.delivery(),
-            payload: Some(plan.backend.common.payload)
-                .filter(|_| plan.system().is_none() && plan.backend.description().elects),
+            payload: (plan.system().is_none() && plan.backend.description().elects)
+                .then_some(plan.backend.common.payload),
             seed: plan.seed(),
             nodes: cluster.size() as u64,
             nodes_alive: cluster.membership().alive.len() as u64,

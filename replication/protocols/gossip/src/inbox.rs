@@ -124,8 +124,8 @@ impl Inbox {
         self.core.context.authenticate(from, epoch)?;
         self.core.follow(epoch);
         // If the sender claims an outdated epoch and this node is the aggregator, tell it the current epoch.
-        self.core
-            .announce_leadership(Some(from).filter(|_| self.core.state().election.current() > Some(epoch)));
+        let is_outdated = self.core.state().election.current() > Some(epoch);
+        self.core.announce_leadership(is_outdated.then_some(from));
         Ok(Frame::default())
     }
 

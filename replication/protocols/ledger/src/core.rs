@@ -1,7 +1,6 @@
 //! Wraps the consensus library Malachite as a state machine that turns each input into an ordered list of
 //! actions. This module does no I/O: the task in `driver` performs the actions.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use arc_malachitebft_core_consensus::{
@@ -109,7 +108,7 @@ impl Core {
             input: input,
             state: state,
             metrics: &(),
-            with: effect => Ok::<_, Infallible>(answer(effect, signer, &mut actions, &mut decided))
+            with: effect => Ok::<_, !>(answer(effect, signer, &mut actions, &mut decided))
         );
         if let Err(error) = outcome {
             // After an error, stop voting at this height rather than risk contradicting an earlier vote.

@@ -1,7 +1,6 @@
 //! Keeps the encoded chunks that many peers pull, so that each is read, encoded and held in memory only once.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,7 +62,7 @@ impl Cache {
     }
 
     /// Runs forever, and frees the memory while the cache is idle.
-    pub(super) async fn expire(&self) -> Infallible {
+    pub(super) async fn expire(&self) -> ! {
         loop {
             tokio::time::sleep(MAX_IDLE).await;
             let mut state = self.0.lock();

@@ -325,7 +325,7 @@ impl Courier {
 
     /// Deletes unused blobs, including those that were kept for peers that have stopped fetching them. Runs
     /// until the future is dropped.
-    pub async fn maintain(&self) -> std::convert::Infallible {
+    pub async fn maintain(&self) -> ! {
         let collect = async {
             match self.store {
                 // The backend already collects garbage in the shared chunk store, so only release the blobs that

@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use rustix::io::Errno;
 use support::changes::Changes;
 use support::pool;
@@ -492,36 +492,36 @@ fn no_power() -> io::Error {
 }
 
 impl StorageBackend for Handle {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state()?.files[self.file].len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         if self.file == CHUNK_FILE && self.state()?.fails_chunk_reads {
-            return Err(Errno::IO.into());
+            return Err(io::Error::from(Errno::IO).into());
         }
         let file = &self.state()?.files[self.file];
         let range = file.range(offset, out.len())?;
         if file.unreadable.range(range.clone()).next().is_some() {
-            return Err(Errno::IO.into());
+            return Err(io::Error::from(Errno::IO).into());
         }
         file.read(range.start, out);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.operate(Some(Change::SetLen(usize::try_from(len).map_err(io::Error::other)?)))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.operate(Some(Change::SetLen(usize::try_from(len).map_err(io::Error::other)?)))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.operate(None)
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.operate(None)?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let offset = self.state()?.files[self.file].range(offset, data.len())?.start;
         let shared = (self.file == CHUNK_FILE && !data.is_empty()).then(|| pool::window(data)).flatten();
         let bytes = shared.unwrap_or_else(|| Bytes::copy_from_slice(data));
-        self.operate(Some(Change::Write { offset, bytes }))
+        Ok(self.operate(Some(Change::Write { offset, bytes }))?)
     }
 }
 

@@ -164,8 +164,7 @@ impl<'a> Search<'a> {
     fn open(&self, configuration: &Configuration) -> Vec<usize> {
         let mut first_end = u64::MAX;
         let mut open = Vec::new();
-        for at in configuration.low..self.certain.len() {
-            let operation = self.certain[at];
+        for (at, operation) in (configuration.low..).zip(&self.certain[configuration.low..]) {
             if operation.start_ns > first_end {
                 break;
             }
