@@ -131,9 +131,9 @@ mod tests {
         assert_eq!(installed.rustc, None);
         assert_eq!(installed.git_revision, None);
 
-        // Cargo puts tests one level below the programs.
-        let test = std::env::current_exe().unwrap();
-        assert!(Program::in_folder(test.ancestors().nth(2)).rustc.is_some());
+        let build_folder = tempfile::tempdir().unwrap();
+        fs::write(build_folder.path().join(".cargo-lock"), "").unwrap();
+        assert!(Program::in_folder(Some(build_folder.path())).rustc.is_some());
     }
 
     #[test]
