@@ -4,6 +4,8 @@
 //! Bytes are taken from quinn's connection statistics, plus 28 B of IPv4 and UDP headers per datagram, and
 //! counted at the sender. The traffic of an idle period of the same length is subtracted. The result is the
 //! median of twenty checkpoints, in units of a checkpoint's 248,024 B.
+//!
+//! Which node sends a copy depends on the scheduler, so `stores/delivery.rs` checks each node's share in virtual time.
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
@@ -132,8 +134,6 @@ fn median(mut values: Vec<f64>) -> f64 {
 struct Cost {
     /// Bytes sent by all nodes together, in multiples of the checkpoint size.
     all: f64,
-    /// Bytes sent by the busiest node, in multiples of the checkpoint size.
-    busiest: f64,
     /// Bytes per second that an idle node sends, on average.
     idle_bytes_per_s: f64,
 }
@@ -151,19 +151,13 @@ async fn cost(backend: StoreConfig, sender: Sender, copies: usize) -> Cost {
     let (sent, elapsed) = sent_during(&cluster, tokio::time::sleep(IDLE)).await;
     let idle_bytes_per_s = sent.values().sum::<u64>() as f64 / NODES as f64 / elapsed.as_secs_f64();
     let mut all = Vec::new();
-    let mut busiest = 0.0_f64;
     for round in 3..3 + PUTS {
         let (sent, elapsed) = sent_during(&cluster, put(&cluster, epoch, round, sender, copies)).await;
         let idle = idle_bytes_per_s * elapsed.as_secs_f64();
         all.push((sent.values().sum::<u64>() as f64 - idle * NODES as f64) / CHECKPOINT_BYTES as f64);
-        let most = sent.values().max().copied().unwrap() as f64 - idle;
-        busiest = busiest.max(most / CHECKPOINT_BYTES as f64);
     }
-    let cost = Cost { all: median(all), busiest, idle_bytes_per_s };
-    println!(
-        "{:.3} S in all, busiest node {:.2} S, idle {:.0} B/s per node",
-        cost.all, cost.busiest, cost.idle_bytes_per_s
-    );
+    let cost = Cost { all: median(all), idle_bytes_per_s };
+    println!("{:.3} S in all, idle {:.0} B/s per node", cost.all, cost.idle_bytes_per_s);
     cost
 }
 
@@ -209,7 +203,6 @@ async fn gossip_without_reuse() {
     config.settings.common.fan_out = Some(2);
     let cost = cost(config, Sender::Store, ALL_NODES).await;
     assert!(cost.all <= 1.12 * 9.0, "{} S", cost.all);
-    assert!(cost.busiest <= 3.0, "a node sent {} S", cost.busiest);
     assert!(cost.idle_bytes_per_s <= 8000.0, "{} B/s per node", cost.idle_bytes_per_s);
 }
 
