@@ -111,6 +111,7 @@ impl LedgerProtocol {
             state: Mutex::new(State::new(chain, history)),
             changed: Notify::new(),
             flushing: AtomicBool::new(false),
+            in_flight: Mutex::default(),
         });
         node.resume();
 

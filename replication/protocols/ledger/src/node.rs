@@ -11,7 +11,7 @@ use replication::blobs::{Attempt, PinnedBlob};
 use replication::event::{StoreEvent, publish_epoch};
 use replication::net::wire;
 use replication::protocol::{Admission, Context};
-use replication::{Epoch, NodeId, Record, StoreError};
+use replication::{Digest, Epoch, NodeId, Record, StoreError};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use transport::signer::Signer;
@@ -23,6 +23,9 @@ use super::context::Proposal;
 use super::history::{History, Snapshot};
 use super::journal::Journal;
 use super::message::{CONSENSUS, Certified, Message};
+
+/// How long a consensus message may go unanswered. This bounds what piles up for a peer that never answers.
+const MAX_FLIGHT: Duration = Duration::from_secs(30);
 
 /// An input for the consensus task.
 #[derive(Debug)]
@@ -99,6 +102,8 @@ pub(super) struct Node {
     pub(super) changed: Notify,
     /// Whether the consensus task is waiting for a flush of the write-ahead log.
     pub(super) flushing: AtomicBool,
+    /// The consensus messages that have not been answered yet, by receiver.
+    pub(super) in_flight: Mutex<BTreeSet<(NodeId, Digest)>>,
 }
 
 impl State {
@@ -396,26 +401,37 @@ impl Node {
 
     /// Sends `message` to every other member. A peer may be briefly unreachable, so this retries for up to
     /// two election timeouts, even if the block is decided meanwhile.
+    ///
+    /// Consensus repeats its votes while a round makes no progress. A copy that is still on its way is neither
+    /// repeated nor cancelled: either would add to the queue that delays it.
     pub(super) fn tell_all(self: &Arc<Self>, message: &Message) {
         let class = if message.round() == Round::ZERO { Class::Digest } else { Class::Election };
-        let frame = Frame::new(CONSENSUS, Vec::new()).with_segment(wire::encode(message));
+        let encoded = wire::encode(message);
+        let digest = Digest::of(&encoded);
+        let frame = Frame::new(CONSENSUS, Vec::new()).with_segment(encoded);
         let until = Instant::now() + 2 * self.suspicion_timeout();
         for peer in self.peers() {
+            if !self.in_flight.lock().insert((peer, digest)) {
+                continue;
+            }
             let node = self.clone();
             let frame = frame.clone();
             self.context.spawn(async move {
-                while Instant::now() < until {
-                    let request = node.context.timers.send_timed(peer, class, frame.clone());
-                    let Ok(answer) = tokio::time::timeout_at(until, request).await else { return };
-                    match answer {
-                        Ok(answer) => {
-                            return wire::decode(&answer.head).map_or((), |tip| node.hear_of(peer, tip));
-                        }
-                        Err(TransportError::Refused { .. }) => return,
-                        Err(_) => tokio::time::sleep(node.context.retry_pause()).await,
-                    }
-                }
+                node.tell(peer, class, frame, until).await;
+                node.in_flight.lock().remove(&(peer, digest));
             });
+        }
+    }
+
+    async fn tell(&self, peer: NodeId, class: Class, frame: Frame, retry_until: Instant) {
+        while Instant::now() < retry_until {
+            let request = self.context.timers.send_timed(peer, class, frame.clone());
+            let Ok(answer) = tokio::time::timeout(MAX_FLIGHT, request).await else { return };
+            match answer {
+                Ok(answer) => return wire::decode(&answer.head).map_or((), |tip| self.hear_of(peer, tip)),
+                Err(TransportError::Refused { .. }) => return,
+                Err(_) => tokio::time::sleep(self.context.retry_pause()).await,
+            }
         }
     }
 
