@@ -159,8 +159,8 @@ impl CommonOptions {
 
     /// Returns the heartbeat interval that goes with an election timeout whose lower bound is `timeout_ns`.
     ///
-    /// It is a [fixed share](Description::heartbeat_ns) of the timeout. A slow link lengthens it, but never to half
-    /// of the timeout.
+    /// It is a [fixed share](Description::heartbeat_ns) of the timeout. A slow link lengthens it up to a quarter
+    /// of the timeout, which every backend accepts.
     #[must_use]
     pub(crate) fn default_heartbeat_ns(
         backend: &Description,
@@ -168,7 +168,7 @@ impl CommonOptions {
         timeout_ns: u64,
     ) -> u64 {
         let share_ms = (timeout_ns / NS_PER_MS).saturating_mul(backend.heartbeat_ns / NS_PER_MS) / 1000;
-        let answered_ns = conditions.answered_ns().min((timeout_ns / 2).saturating_sub(NS_PER_MS));
+        let answered_ns = conditions.answered_ns().min(timeout_ns / NS_PER_MS / 4 * NS_PER_MS);
         (share_ms.clamp(1, MAX_DERIVED_HEARTBEAT_MS) * NS_PER_MS).max(answered_ns)
     }
 
