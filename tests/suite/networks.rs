@@ -214,6 +214,7 @@ fn default_timers_do_not_choke_a_crowded_network() {
     let settings = [
         "raft --nodes 60 --link rate_mbit_per_s=0.15",
         "ledger --nodes 13 --link rate_mbit_per_s=0.1",
+        "ledger --nodes 12 --link rate_mbit_per_s=0.1,shared_air=true",
         "gossip --nodes 41 --link rate_mbit_per_s=1.5,shared_air=true",
         "chitchat --nodes 30 --link rate_mbit_per_s=1,shared_air=true",
     ];
@@ -227,22 +228,21 @@ fn default_timers_do_not_choke_a_crowded_network() {
     });
 }
 
-/// Before the first aggregator there are no heartbeats, so the votes themselves must slow the timers.
 #[test]
-fn a_ledger_elects_its_first_aggregator_although_the_votes_fill_the_channel() {
-    let job =
-        "--backend ledger --nodes 12 --fraction-train 0.2 --rounds 1 --fit-time 5s --parameter-bytes 20kB";
-    let summary = finished(&format!("{job} --link rate_mbit_per_s=0.1,shared_air=true"));
-    assert_eq!(figure(&summary, "/rounds_finished"), 1);
+fn a_fixed_heartbeat_that_fills_the_link_is_refused_with_the_figures() {
+    for (setting, figures) in [
+        ("raft --link rate_mbit_per_s=0.2", "needs 163 ms to send one to each of 24 followers"),
+        ("gossip --link rate_mbit_per_s=0.2,shared_air=true", "needs 170 ms to send one to each of 25 nodes"),
+    ] {
+        let words = format!("simulate --nodes 25 --heartbeat 100ms --backend {setting}");
+        let error = refused_in_a_line(&words.split(' ').collect::<Vec<_>>());
+        assert!(error.contains(figures), "{error}");
+    }
 }
 
 #[test]
-fn a_fixed_heartbeat_that_fills_the_link_is_refused_with_the_figures() {
-    let dir = tempfile::tempdir().unwrap();
-    let words = "simulate --backend raft --nodes 25 --link rate_mbit_per_s=0.2 --heartbeat 100ms";
-    let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
-    let has_figures = printed.err.contains("needs 163 ms to send one to each of 24 followers");
-    assert!(printed.code == 2 && has_figures, "{}", printed.err);
+fn the_heartbeat_that_follows_from_a_timeout_is_valid_on_a_slow_link() {
+    finished("--backend chitchat --nodes 3 --rounds 1 --link delay_ms=300 --election-timeout 2s-2500ms");
 }
 
 #[test]
@@ -250,11 +250,10 @@ fn endless_failovers_end_the_run_with_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let words = "simulate --seed 1 --backend raft --nodes 5 --fit-time 120s --link cellular --election-timeout 500-600ms";
     let printed = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
-    assert!(
-        printed.code == 1 && printed.err.contains("use an --election-timeout that outlasts"),
-        "{}",
-        printed.err
-    );
+    assert_eq!(printed.code, 1, "{}", printed.err);
+    for expected in ["with fixed timers (election timeout 500", "use an --election-timeout that outlasts"] {
+        assert!(printed.err.contains(expected), "{}", printed.err);
+    }
 }
 
 #[test]

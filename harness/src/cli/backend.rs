@@ -27,7 +27,7 @@ const DEFAULT_LOSSES: u64 = 1;
 /// Enough steps to find the election timeout for a detection time to the millisecond.
 const DETECTION_STEPS: u32 = 32;
 
-/// The least that a heartbeat takes of the leader's link: its packet, and the acknowledgement of the answer.
+/// The least that a heartbeat takes of a link: its packet, and the acknowledgement of the answer.
 const HEARTBEAT_BYTES: u64 = 170;
 
 /// The value of `--backend`: the name of a backend or of a built-in external system, or `external:DIR`.
@@ -96,24 +96,31 @@ impl TypedValueParser for BackendParser {
     }
 }
 
-/// Refuses a fixed heartbeat that leaves the leader's link no room for anything else.
+/// Refuses a fixed heartbeat that leaves a link no room for anything else.
 fn check_heartbeats_fit(settings: &Settings, nodes: u64, link: &Link) -> Result<(), Usage> {
     let common = &settings.common;
+    let backend = settings.description();
     let Some(mbit_per_s) = link.uplink().rate_mbit_per_s else { return Ok(()) };
-    // Only the leader of a log sends heartbeats to every voter.
-    if common.adaptive_heartbeat || !settings.description().has_log {
+    if common.adaptive_heartbeat {
         return Ok(());
     }
 
-    let members = Vec::from_iter((1..=nodes).map(NodeId));
-    let followers = settings.rules().electorate(&members).len().saturating_sub(1) as u64;
-    let sending_ns = ((followers * HEARTBEAT_BYTES * 8) as f64 * 1e3 / mbit_per_s) as u64;
+    let (sender, heartbeats, receivers) = if backend.has_log {
+        let members = Vec::from_iter((1..=nodes).map(NodeId));
+        ("the leader", settings.rules().electorate(&members).len().saturating_sub(1) as u64, "followers")
+    } else if link.shared_air && backend.elects && !backend.is_external && nodes > 1 {
+        // Each node gossips with at least one peer per interval.
+        ("the shared channel", nodes, "nodes")
+    } else {
+        return Ok(());
+    };
+    let sending_ns = ((heartbeats * HEARTBEAT_BYTES * 8) as f64 * 1e3 / mbit_per_s) as u64;
     if sending_ns < common.heartbeat_ns {
         return Ok(());
     }
 
     let problem = format!(
-        "at {mbit_per_s} Mbit/s, the leader needs {} to send one to each of {followers} followers, so nothing else gets through",
+        "at {mbit_per_s} Mbit/s, {sender} needs {} to send one to each of {heartbeats} {receivers}, so nothing else gets through",
         show_ns(sending_ns)
     );
     let remedy = "use longer timers, or leave them out so that they adapt";

@@ -518,7 +518,8 @@ impl Federated {
         }
         if self.aggregators > MAX_FAILOVERS_PER_ROUND {
             return Some(Ending::Failed(format!(
-                "no round finished during {MAX_FAILOVERS_PER_ROUND} failovers; use an --election-timeout that outlasts the network's outages"
+                "no round finished during {MAX_FAILOVERS_PER_ROUND} failovers{}; use an --election-timeout that outlasts the network's outages",
+                fixed_timers(run)
             )));
         }
         if run.start_ns.is_some() && now.saturating_sub(self.last_progress) > run.timeouts.stall {
@@ -560,8 +561,17 @@ impl Federated {
                 list(&late)
             );
         }
-        run.cluster.describe()
+        fixed_timers(run) + &run.cluster.describe()
     }
+}
+
+/// Names the timers for an error message if the user has fixed them, because they may not suit the network.
+fn fixed_timers(run: &Controller) -> String {
+    let settings = &run.trial.plan.backend;
+    if settings.common.adaptive_heartbeat || !settings.description().elects {
+        return String::new();
+    }
+    format!(" with fixed timers ({}; leave them out so that they adapt)", settings.common.timers())
 }
 
 /// Returns a description of the missing nodes if too few are alive for the job to continue, otherwise `None`.
