@@ -4,6 +4,7 @@
 //! light or dark theme, while a standalone SVG file always uses the light colours.
 
 use maud::{Markup, html};
+use schema::exit::printable;
 
 use crate::palette::LineStyle;
 use crate::points::Datum;
@@ -50,7 +51,9 @@ impl Figure {
             rect class="paper" x=(n(-MARGIN)) y=(n(-MARGIN))
                 width=(n(WIDTH + 2.0 * MARGIN)) height=(n(self.height + 2.0 * MARGIN)) {}
         };
-        format!("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n{}\n", self.svg(MARGIN, &head).into_string())
+        // XML cannot hold control characters, not even escaped.
+        let svg = printable(&self.svg(MARGIN, &head).into_string());
+        format!("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n{svg}\n")
     }
 
     fn svg(&self, margin: f64, head: &Markup) -> Markup {
@@ -363,6 +366,20 @@ mod tests {
         let log = Scale::logarithmic(0.5, 100.0, 0.0, 10.0);
         assert_eq!(log.ticks(), [1.0, 10.0, 100.0]);
         assert!((log.at(100.0) - 10.0).abs() < 1e-9);
+    }
+
+    #[test]
+    fn a_file_holds_no_control_characters() {
+        let figure = Figure {
+            id: String::new(),
+            title: "a\x1b[2Jb".into(),
+            caption: String::new(),
+            how: String::new(),
+            height: 1.0,
+            body: html! {},
+            points: Vec::new(),
+        };
+        assert!(figure.file().contains("<title>a[2Jb</title>"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use schema::exit::printable;
 
 use crate::block::{Block, Table};
 use crate::draw::Figure;
@@ -46,7 +47,7 @@ pub(super) fn page(report: &Report, part: Part) -> String {
             }
         }
     };
-    page.into_string()
+    printable(&page.into_string())
 }
 
 fn fonts() -> String {
