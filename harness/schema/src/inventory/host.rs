@@ -60,7 +60,8 @@ const KEYS: [&str; 8] = [
 impl Host {
     pub(crate) fn of(name: &str, variables: &Variables) -> Result<Self, InventoryError> {
         let problem = |what: String| error(format!("host {name}: {what}"));
-        let unknown = variables.keys().find(|key| key.starts_with(PREFIX) && !KEYS.contains(&key.as_str()));
+        let is_ours = |key: &&String| key.to_ascii_lowercase().starts_with(PREFIX);
+        let unknown = variables.keys().filter(is_ours).find(|key| !KEYS.contains(&key.as_str()));
         if let Some(key) = unknown {
             return Err(problem(format!("unknown variable {key}; use one of {}", KEYS.join(", "))));
         }

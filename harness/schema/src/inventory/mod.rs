@@ -301,6 +301,7 @@ mod tests {
     fn errors_name_the_line_or_host() {
         for (key, value, expected) in [
             ("harness_adress", "10.0.0.1", "unknown variable harness_adress; use one of harness_address,"),
+            ("HARNESS_PROGRAM", "/bin/harness", "unknown variable HARNESS_PROGRAM; use one of"),
             ("ansible_host", "a", "no node address; set harness_address=A.B.C.D"),
             ("harness_address", "x", "harness_address \"x\" is not an IPv4 address"),
             ("ansible_host", "-oProxyCommand=x", "ansible_host \"-oProxyCommand=x\" is not a valid host"),
