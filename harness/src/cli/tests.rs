@@ -259,7 +259,7 @@ fn timers_of_slow_links_are_longer() {
     assert_eq!(timers("--link lan"), [1000, 2000, 400]);
     assert_eq!(timers("--link delay_ms=100"), [1500, 3000, 600]);
     assert_eq!(timers("--link delay_ms=100 --election-timeout 2-3s"), [2000, 3000, 800]);
-    assert_eq!(timers("--link delay_ms=100 --election-timeout 500-900"), [500, 900, 249]);
+    assert_eq!(timers("--link delay_ms=100 --election-timeout 500-900"), [500, 900, 200]);
     assert_eq!(timers("--link wifi-pi3 --parameter-bytes 12MB"), [1000, 2000, 400]);
     assert_eq!(timers("--link wifi-pi3 --backend chitchat"), [1000, 2000, 250]);
 }
