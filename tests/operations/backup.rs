@@ -223,6 +223,20 @@ fn a_backup_needs_nothing_that_fat_or_a_windows_share_lacks() {
 }
 
 #[test]
+fn a_manifest_that_an_editor_has_saved_is_read_or_refused_with_the_cause() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    put(&hosts, 1, "1");
+    hosts.ok(1, BACKUP);
+    hosts.ok(1, "cp ../backup/backup.json clean");
+
+    hosts.ok(1, "iconv -t UTF-16 clean > ../backup/backup.json");
+    hosts.exits(2, RESTORE, 2, "line 1 is not UTF-8 text");
+    hosts.ok(1, r"{ printf '\357\273\277'; cat clean; } > ../backup/backup.json");
+    hosts.exits(2, RESTORE, 0, "job a: restored round 1");
+}
+
+#[test]
 #[ignore = "needs user namespaces"]
 fn a_full_disk_fails_the_backup_and_keeps_the_earlier_one() {
     let mut hosts = Hosts::single();

@@ -244,8 +244,8 @@ impl Directory {
         check_entries(root)?;
 
         let path = root.join(MANIFEST);
-        let is_json = |bytes: &[u8]| serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok();
-        let is_torn = fs::read(&path).is_ok_and(|bytes| !is_json(&bytes));
+        let is_json = |text: String| serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok();
+        let is_torn = fs::read(&path).is_ok_and(|bytes| !common::text::decode(&bytes).is_ok_and(is_json));
         let listed = if is_torn { None } else { parse_manifest(root, &path)? };
         if listed.is_none() {
             eprintln!("warning: {} is missing or damaged, so whole jobs may be missing", path.display());
@@ -505,9 +505,10 @@ fn parse_manifest(root: &Path, path: &Path) -> Result<Option<Manifest>, BadInput
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| invalid(error.to_string()))?,
     };
+    let text = common::text::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
 
     // The format is checked first, because another one may have other fields.
-    let versioned: Versioned = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let versioned: Versioned = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
     let found = versioned.checkpoint_store_backup;
     if found != FORMAT {
         return Err(BadInput(format!(
@@ -516,7 +517,7 @@ fn parse_manifest(root: &Path, path: &Path) -> Result<Option<Manifest>, BadInput
         )));
     }
 
-    let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let manifest: Manifest = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
     let is_ordered = |job: &Job| job.checkpoints.is_sorted_by(|newer, older| newer.round > older.round);
     if !manifest.jobs.values().all(is_ordered) {
         return Err(invalid("its rounds are out of order".into()));
