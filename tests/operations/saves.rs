@@ -29,9 +29,8 @@ fn without_a_quorum_a_put_is_only_saved_and_one_that_waits_fails() {
     logs(&hosts, 1, "stored round 2");
 }
 
-#[test]
-fn an_overdue_save_is_in_the_log_and_in_jobs() {
-    // Two hosts have a leader, but cannot make three copies.
+/// Starts three hosts, of which any two have a leader, but cannot make the three copies of a checkpoint.
+fn with_three_replicas() -> Hosts {
     let mut hosts = Hosts::three("");
     for host in 1..=3 {
         hosts.ok(host, "sed -i '/^\\[store]/a replicas = 3' cluster.toml");
@@ -39,6 +38,22 @@ fn an_overdue_save_is_in_the_log_and_in_jobs() {
     }
     hosts.logs(1, "healthy");
     hosts.lead(1);
+    hosts
+}
+
+#[test]
+fn an_overdue_put_without_a_lease_is_in_the_log() {
+    let mut hosts = with_three_replicas();
+    hosts.daemons.remove(&3);
+
+    hosts.exits(1, "seq 10000 > file; checkpoint-store put --job plain file", 3, "error");
+    hosts.logs(1, "the replication is overdue: a put has waited for 10 s");
+    hosts.logs(1, "the overdue put has failed");
+}
+
+#[test]
+fn an_overdue_save_is_in_the_log_and_in_jobs() {
+    let mut hosts = with_three_replicas();
     let script = format!("{UNTIL_GO}; rm go; seq 10000 > ckpt/step; checkpoint-store put ckpt; {UNTIL_GO}");
     let mut run = start(&hosts, 1, "", &script);
     logs(&hosts, 1, "starting");

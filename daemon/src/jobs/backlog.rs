@@ -28,6 +28,11 @@ const COPY_BASE_S: u64 = 10;
 /// A larger save may also take as long as it would at this rate, which is that of poor Wi-Fi.
 const COPY_BYTES_PER_S: u64 = 1_000_000;
 
+/// Returns the time after which the replication of `bytes` is overdue.
+pub(super) fn copy_allowance_s(bytes: u64) -> u64 {
+    COPY_BASE_S + bytes / COPY_BYTES_PER_S
+}
+
 /// A checkpoint in this host's chunk store that the leader has yet to commit.
 #[derive(Debug, Clone)]
 pub(super) struct Upload {
@@ -90,7 +95,7 @@ impl Lag {
     ///
     /// Only the age counts, because the counters of traffic also move with retransmissions and with other jobs.
     pub(crate) fn is_overdue(self) -> bool {
-        self.age_s > COPY_BASE_S + self.bytes / COPY_BYTES_PER_S
+        self.age_s > copy_allowance_s(self.bytes)
     }
 }
 
