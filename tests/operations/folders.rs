@@ -67,7 +67,7 @@ fn a_checkpoint_above_the_limit_is_refused_before_it_is_read() {
     let hosts = Hosts::single();
     hosts.ok(1, "truncate -s 129G file; mkdir folder; truncate -s 65G folder/a folder/b");
     for path in ["file", "folder"] {
-        hosts.exits(1, &format!("timeout 5 checkpoint-store put --job j {path}"), 1, "exceeds the limit");
+        hosts.exits(1, &format!("timeout 5 checkpoint-store put --job j {path}"), 2, "exceeds the limit");
     }
 
     // None of these requests ends, so only a refusal can answer it.

@@ -177,7 +177,7 @@ impl Cli {
         ExitCode::from(self.command.run().unwrap_or_else(|error| {
             eprintln!("error: {error:#}");
             match code_of(&error) {
-                Some(Code::BadRequest | Code::Forbidden) => EXIT_BAD_INPUT,
+                Some(Code::BadRequest | Code::Forbidden | Code::TooLarge) => EXIT_BAD_INPUT,
                 Some(Code::Unavailable | Code::NotReady) => EXIT_UNAVAILABLE,
                 _ if error.is::<BadInput>() => EXIT_BAD_INPUT,
                 _ if error.is::<NoAnswer>() => EXIT_UNAVAILABLE,

@@ -21,7 +21,7 @@
 //!   writes    stores them                               data       gets their bytes
 //!   request   what hosts ask each other                 dispatch   answers or forwards that
 //!   claiming  reports the claims to the leader          leadership who leads, and transfers
-//!   space     the disk space of jobs and hosts
+//!   space     the disk space of jobs and hosts          overdue    slow puts without a lease
 //!   identity  what makes a job the same job after a restore
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //!   queue     the order of submitted apps               runs       a host's requests about them
@@ -52,6 +52,7 @@ mod machines;
 mod monitor;
 mod name;
 mod outage;
+mod overdue;
 mod queue;
 mod readiness;
 mod reads;
@@ -101,6 +102,7 @@ pub(crate) use self::lease::{RELEASED, recorded_leases};
 pub use self::machines::{Machine, MachineState};
 pub use self::name::{JobName, MAX_NAME_BYTES};
 use self::outage::Outage;
+use self::overdue::OverduePuts;
 pub(crate) use self::queue::hopeless;
 pub use self::queue::{Run, RunFailure, Standing};
 pub use self::readiness::Readiness;
@@ -159,6 +161,7 @@ pub struct Jobs {
     /// What the other hosts have said about their unreplicated saves, in case this one becomes the leader.
     lagging: Arc<Mutex<Reports>>,
     claims: Arc<LocalClaims>,
+    overdue_puts: OverduePuts,
     /// The jobs that may have a deferred checkpoint on this host's disk.
     tagged: Mutex<BTreeSet<JobName>>,
     leader: Mutex<Option<Arc<Leader>>>,
@@ -196,6 +199,7 @@ impl Jobs {
             outage: Arc::default(),
             lagging: Arc::default(),
             claims: Arc::new(LocalClaims::new(nonce)),
+            overdue_puts: OverduePuts::default(),
             tagged: Mutex::default(),
             leader: Mutex::default(),
             followed: Mutex::default(),
@@ -264,7 +268,9 @@ impl Jobs {
     /// [`Error::Unavailable`] if no leader answers within a few seconds, because only the leader knows which
     /// trainers are alive.
     pub async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
-        self.ask_for_state(Request::Statuses).await
+        let mut statuses = self.ask_for_state(Request::Statuses).await?;
+        self.overdue_puts.add_to(&mut statuses, self.node.id());
+        Ok(statuses)
     }
 
     /// Returns the status of `job`, if it has a checkpoint or has had a trainer.
@@ -272,7 +278,10 @@ impl Jobs {
     /// # Errors
     /// As [`statuses`](Self::statuses).
     pub async fn status(&self, job: &JobName) -> Result<Option<JobStatus>, Error> {
-        self.ask_for_state(Request::Status { job: job.clone() }).await
+        let status: Option<JobStatus> = self.ask_for_state(Request::Status { job: job.clone() }).await?;
+        let mut statuses = Vec::from_iter(status);
+        self.overdue_puts.add_to(&mut statuses, self.node.id());
+        Ok(statuses.into_iter().find(|status| status.job == *job))
     }
 
     async fn ask_for_state<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {

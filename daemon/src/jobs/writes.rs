@@ -1,17 +1,14 @@
 //! Stores a job's checkpoints and changes its catalog, through the leader.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use replication::Epoch;
 use replication::blobs::PinnedBlob;
 use tokio::time::Instant;
 
-use super::backlog::{Upload, copy_allowance_s};
+use super::backlog::Upload;
 use super::catalog::Content;
 use super::{Activity, Catalog, Change, JobName, Jobs, PutOptions, Request, Stored};
 use crate::Error;
-use crate::error::error_line;
 
 /// The condition under which a checkpoint write is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,28 +76,12 @@ impl Jobs {
         let upload = Upload { blob, options, since_unix_s: self.unix_s() };
         let catalog = match fence {
             Fence::Lease(token) => Box::pin(self.commit_leased(job, token, &upload)).await?,
-            _ => self.send_unleased(job, fence, &upload).await?,
+            _ => {
+                let bytes = Content::of(&upload.blob).bytes;
+                self.overdue_puts.watch(job, bytes, self.send(job, fence, &upload)).await?
+            }
         };
         catalog.newest().cloned().ok_or_else(|| catalog.lacks(options.round))
-    }
-
-    /// Like [`send`](Self::send), but logs a put that is overdue. Those of a lease holder are logged with its lag.
-    async fn send_unleased(&self, job: &JobName, fence: Fence, upload: &Upload) -> Result<Catalog, Error> {
-        let allowance_s = copy_allowance_s(Content::of(&upload.blob).bytes);
-        let mut sending = Box::pin(self.send(job, fence, upload));
-        if let Ok(answer) = tokio::time::timeout(Duration::from_secs(allowance_s), &mut sending).await {
-            return answer;
-        }
-
-        tracing::warn!(%job, "the replication is overdue: a put has waited for {allowance_s} s; check the links");
-        let answer = sending.await;
-        match &answer {
-            Ok(_) => tracing::info!(%job, "the replication has caught up"),
-            Err(error) => {
-                tracing::warn!(%job, "the overdue put has failed: {}", error_line(&error.to_string()))
-            }
-        }
-        answer
     }
 
     /// Has the leader commit `upload`.
