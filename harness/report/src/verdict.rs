@@ -191,7 +191,7 @@ pub(crate) fn winners(scan: &Scan) -> Option<String> {
             [] => return None,
             [only] => format!("{} wins", only.store),
             _ if ranking.defeats.is_empty() && ranking.unfinished.is_empty() => "no clear winner".into(),
-            best => format!("{} win", names(best)),
+            best => format!("{} share the lead", names(best)),
         };
         Some((scan.name(stop), outcome))
     });
