@@ -169,7 +169,7 @@ fn a_mesh_sets_the_number_of_nodes_and_counts_every_hop() {
         let mesh = serde_json::json!({"nodes": nodes, "links": (2..=4).map(link).collect::<Vec<_>>()});
         let file = dir.path().join("mesh.json");
         fs::write(&file, mesh.to_string()).unwrap();
-        finished(&format!("--backend none --rounds 2 --fit-time 1s --topology {}", file.display()))
+        finished(&format!("--backend none --exchange star --rounds 2 --fit-time 1s --topology {}", file.display()))
     });
     assert_eq!(chain["nodes_alive"], 4);
     // In the chain, node 1 needs 1 + 2 + 3 hops to reach the other three nodes; with direct links it needs 3.
@@ -421,6 +421,25 @@ fn a_put_counts_the_copy_for_the_next_worker_towards_its_quorum() {
         // One copy takes 0.21 s.
         assert!(figure(&summary, "/put_ns_median") < SECOND_NS * 3 / 10, "{summary}");
     });
+}
+
+#[test]
+fn a_model_of_one_chunk_spreads_as_well_as_a_larger_one() {
+    let job = |bytes: u64| {
+        finished(&format!("--nodes 30 --rounds 2 --link rate_mbit_per_s=1 --parameter-bytes {bytes}"))
+    };
+    let (one_chunk, larger) = (job(262_000), job(263_000));
+    for cost in ["/job_ns", "/cost/all_bytes"] {
+        assert!(figure(&one_chunk, cost) < figure(&larger, cost) * 5 / 4, "{cost}: {one_chunk} {larger}");
+    }
+}
+
+#[test]
+fn a_star_does_not_overflow_a_shared_channel() {
+    let summary =
+        finished("--nodes 30 --rounds 2 --parameter-bytes 300kB --link rate_mbit_per_s=3,shared_air=true");
+    let needed_bytes = 2 * 2 * 29 * 300_000;
+    assert!(figure(&summary, "/cost/all_bytes") < needed_bytes * 5 / 4, "{summary}");
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn a_node_that_cannot_join_in_time_does_not_hide_that_too_few_are_left() {
 fn a_completed_run_ends_although_a_later_aggregator_keeps_starting_over() {
     let files = simulated(
         "--nodes 6 --backend chitchat --write-quorum 1 --rounds 8 --parameter-bytes 1000 --profile prototype \
-         --durability disk --min-fit-clients 1 --round-deadline 5s --seed 18 \
+         --durability disk --min-fit-clients 1 --round-deadline 5s --seed 5 \
          --fault omit-receive@all,round:3,for:12s --fault omit-send@majority,random:7,for:6s",
     );
     let starts = String::from_utf8_lossy(&files["events.jsonl"]).matches(r#""event":"restored""#).count();

@@ -23,41 +23,17 @@ pub(crate) enum Sender {
 pub(crate) struct Outbound {
     /// The blobs that the application is sending to all nodes.
     pub(crate) announced: Vec<Digest>,
-    /// The last small blob that the application has attached to its own messages, and their receivers.
-    attached: Option<(Digest, BTreeSet<NodeId>)>,
-    /// The last blob that the store has begun to deliver, and its receivers.
-    pub(crate) written: Option<(Digest, BTreeSet<NodeId>)>,
     /// The running transfers.
     pub(crate) sending: BTreeMap<(Digest, NodeId), Sender>,
     sent: VecDeque<(Digest, BTreeSet<NodeId>)>,
 }
 
 impl Outbound {
-    /// Returns whether the application brings `digest` to `node`.
-    pub(crate) fn is_carried(&self, digest: Digest, node: NodeId) -> bool {
-        self.announced.contains(&digest)
-            || self.attached.as_ref().is_some_and(|(blob, nodes)| *blob == digest && nodes.contains(&node))
-    }
-
     /// Returns whether `node` probably has `digest`, or will get it without another transfer.
     pub(crate) fn is_served(&self, digest: Digest, node: NodeId) -> bool {
-        self.is_carried(digest, node)
+        self.announced.contains(&digest)
             || self.sending.contains_key(&(digest, node))
             || self.was_sent(digest, node)
-    }
-
-    /// Returns whether the store itself brings `digest` to all `nodes`, or has done so.
-    pub(crate) fn is_delivered(&self, digest: Digest, nodes: &[NodeId]) -> bool {
-        let Some((blob, receivers)) = &self.written else { return false };
-        *blob == digest
-            && nodes.iter().all(|node| receivers.contains(node) && !self.is_carried(digest, *node))
-    }
-
-    pub(crate) fn record_attached(&mut self, digest: Digest, receivers: Vec<NodeId>) {
-        match &mut self.attached {
-            Some((blob, nodes)) if *blob == digest => nodes.extend(receivers),
-            other => *other = Some((digest, receivers.into_iter().collect())),
-        }
     }
 
     pub(crate) fn was_sent(&self, digest: Digest, node: NodeId) -> bool {

@@ -87,7 +87,7 @@ support::declare_options! {
 
         pub exchange: Exchange = Exchange::default() => {
             "exchange", Syntax::OneOf(&["star", "swarm"]), Word,
-            "Whether the aggregator sends a large model to every worker (star), or nodes relay and \
+            "Whether the aggregator sends the model to every worker (star), or nodes relay and \
              average it in parts where that is faster [default: swarm; star on a shared radio channel]"
         }
 

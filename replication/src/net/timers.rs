@@ -31,6 +31,8 @@ const SAMPLES_PER_TIMEOUT: u32 = 8;
 /// How long measured round-trip times are cached. They are cached because collecting them queries every
 /// connection.
 const ROUND_TRIPS_MAX_AGE: Duration = Duration::from_millis(100);
+/// In a large cluster they are cached this long for each peer, so that the work per second does not grow.
+const ROUND_TRIPS_AGE_PER_PEER: Duration = Duration::from_millis(5);
 
 /// Outages lengthen the election timeout to at most this multiple of the configured one.
 pub(crate) const MAX_GROWTH: u32 = 8;
@@ -166,7 +168,8 @@ impl Timers {
     /// those of all connected peers, which it receives shortest first.
     fn allowance(&self, choose: impl FnOnce(&[(NodeId, Duration)]) -> Option<Duration>) -> Duration {
         let mut known = self.round_trips.lock();
-        if known.sorted.is_empty() || known.measured_at.is_none_or(|at| at.elapsed() >= ROUND_TRIPS_MAX_AGE) {
+        let max_age = ROUND_TRIPS_MAX_AGE.max(ROUND_TRIPS_AGE_PER_PEER * known.sorted.len() as u32);
+        if known.sorted.is_empty() || known.measured_at.is_none_or(|at| at.elapsed() >= max_age) {
             *known = RoundTrips { measured_at: Some(Instant::now()), sorted: self.transport.round_trips() };
             known.sorted.sort_by_key(|(_, time)| *time);
         }

@@ -492,7 +492,7 @@ fn a_courier_does_not_repeat_what_the_store_is_delivering() {
             let sending = async {
                 tokio::time::sleep(SMALL_COPY / 2).await;
                 let transfer = couriers[&writer(&cluster)].send(&model, vec![worker]).await;
-                transfer.expect("nothing to attach").reached(worker).await;
+                transfer.unwrap().reached(worker).await;
                 couriers[&worker].received(model.digest()).expect("the worker has the model")
             };
             tokio::join!(timed_put(&cluster, 1, size, &[]), sending);

@@ -286,7 +286,7 @@ impl Leadership<'_> {
     }
 
     /// Starts to send the global parameters to those `workers` that may lack them. Returns `None` if the
-    /// parameters are to be attached to the instructions instead.
+    /// disk is full, so that they must be attached to the instructions.
     async fn send_global(&self, workers: &[NodeId]) -> Option<Transfer> {
         let may_lack = |worker: &&NodeId| {
             **worker != self.epoch.node && self.delivered().get(worker) != Some(&self.global.digest())

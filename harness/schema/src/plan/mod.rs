@@ -389,13 +389,11 @@ impl Plan {
         ports
     }
 
-    /// Returns the strategy for sending a blob to several nodes. If all nodes share one medium, such as a
-    /// Wi-Fi channel, `Swarm` is replaced by `Turns`, which serves only two receivers at a time. More
-    /// concurrent transfers would only cause packet loss there.
+    /// Returns the strategy for sending a blob to several nodes. On a shared medium, a star takes turns.
     #[must_use]
     pub fn exchange(&self) -> Exchange {
         match self.backend.common.exchange {
-            Exchange::Swarm if self.link.shared_air => Exchange::Turns,
+            Exchange::Star if self.link.shared_air => Exchange::Turns,
             asked => asked,
         }
     }

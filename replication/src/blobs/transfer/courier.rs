@@ -213,20 +213,15 @@ impl Courier {
     /// Returns whether receivers may relay blobs to each other.
     #[must_use]
     pub fn may_relay(&self) -> bool {
-        self.transfers.exchange != Exchange::Star
+        self.transfers.exchange == Exchange::Swarm
     }
 
     /// Starts to send `receivers` the chunks of `blob` that they lack, through relays if that is faster. After
     /// [`Transfer::reached`], a receiver gets the blob from [`received`](Self::received).
     ///
-    /// Returns `None` if the blob fits into one chunk and the store does not bring it to the receivers, or if this
-    /// node's disk has no room for it. The caller then attaches the blob to its own message, which saves a round
-    /// trip, and the receiver [imports](Blobs::import) it.
+    /// Returns `None` if this node's disk has no room for the blob. The caller then attaches the blob to its own
+    /// message, and the receiver [imports](Blobs::import) it.
     pub async fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Option<Transfer> {
-        if blob.manifest().is_none() && !self.blobs().outbound().is_delivered(blob.digest(), &receivers) {
-            self.blobs().outbound().record_attached(blob.digest(), receivers);
-            return None;
-        }
         let blob = self.blobs().import(blob).await.ok()?;
         Some(self.start(blob, receivers))
     }

@@ -159,18 +159,14 @@ impl Transfers {
         self.state().led_epoch = Some(id.epoch);
 
         let asked = goal.receivers.len() + 1;
-        let receivers: BTreeSet<NodeId> =
-            goal.receivers.iter().copied().filter(|node| !spares.contains(node)).collect();
+        let receivers = goal.receivers.iter().copied().filter(|node| !spares.contains(node));
         let is_repeated = self.blobs.is_retained_for_other(id, blob.digest());
         let is_served = |peer: &NodeId| is_repeated || self.blobs.outbound().is_served(blob.digest(), *peer);
-        let served: Vec<NodeId> = receivers.iter().copied().filter(is_served).collect();
-        if blob.size() >= MIN_SAMPLE_BYTES {
-            self.blobs.outbound().written = Some((blob.digest(), receivers));
-        }
+        let served: BTreeSet<NodeId> = receivers.filter(is_served).collect();
 
         let subject =
             Subject { write: Some(id), slot: blob.manifest().map(|_| id.slot), ..Subject::of(blob) };
-        let mut transfer = self.start(blob.clone(), subject, goal, &served);
+        let mut transfer = self.start(blob.clone(), subject, goal, &Vec::from_iter(served));
         transfer.run.until(Plan::is_reached).await;
         if !transfer.run.plan().is_reached() {
             return Err(Self::shortfall(&transfer, asked).await);

@@ -246,9 +246,9 @@ impl Executor {
         }
     }
 
-    /// Returns whether sending the blob twice is cheaper than avoiding that.
+    /// Returns whether sending the blob twice is cheaper than avoiding that, as for the writes of a key-value store.
     fn is_tiny(&self) -> bool {
-        self.blob.size() < MIN_SAMPLE_BYTES
+        self.sender == Sender::Store && self.blob.size() < MIN_SAMPLE_BYTES
     }
 
     /// Makes this transfer the only one that sends the blob to `node`. Returns false if another one has come first.
@@ -274,7 +274,9 @@ impl Executor {
         let Self { transfers, run, blob, .. } = self;
         let queued = run.subject.write.map(|write| transfers.enqueue(node, write, blob.size()));
         let is_relayed = take.from != transfers.transport.local();
-        let probably_lacks = !transfers.blobs.outbound().was_sent(blob.digest(), node);
+        // After a failover, an application sends again what most of its receivers have.
+        let probably_lacks =
+            self.sender == Sender::Store && !transfers.blobs.outbound().was_sent(blob.digest(), node);
         // That saves a round trip, but the root of a small blob is all its bytes.
         let attaches_root = !is_relayed && (probably_lacks || blob.manifest().is_some());
 
@@ -341,8 +343,8 @@ impl Executor {
             transfers.stalled(Some(node), idle.max(TRANSFER_GRACE)).await;
         };
 
-        let is_carried = transfers.blobs.outbound().is_carried(blob.digest(), node);
-        let has_arrived = is_carried
+        let is_announced = transfers.blobs.outbound().announced.contains(&blob.digest());
+        let has_arrived = is_announced
             && tokio::select! {
                 biased;
                 is_stored = self.confirmation(node) => is_stored,

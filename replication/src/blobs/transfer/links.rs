@@ -113,6 +113,8 @@ pub(super) struct Sample {
 pub(crate) struct Links {
     rows: BTreeMap<NodeId, Link>,
     last_place: u64,
+    /// Whether receivers have raced for a piece from this node.
+    pub(super) has_raced: bool,
 }
 
 impl Links {

@@ -220,7 +220,7 @@ impl Transfers {
         let seed = rng.random();
         self.state().rng = rng;
         let shape = match delivery {
-            Delivery::Direct => Shape::STAR,
+            Delivery::Direct => Shape::Star { in_turns: self.exchange == Exchange::Turns },
             Delivery::Relay => Shape::Tree,
             Delivery::Epidemic => Shape::Epidemic { fan_out: fan_out.map(|fan_out| fan_out as usize) },
         };
@@ -249,7 +249,7 @@ impl Transfers {
             shape: match exchange {
                 Exchange::Swarm => Shape::Tree,
                 Exchange::Star => Shape::STAR,
-                Exchange::Turns => Shape::Star { max_degree: 2 },
+                Exchange::Turns => Shape::Star { in_turns: true },
             },
             seed: 0,
             state: Mutex::new(State {

@@ -69,7 +69,7 @@ pub enum Exchange {
     /// The receivers relay the blob to each other, whenever that is expected to be faster.
     /// This reduces the load on the sender's link.
     Swarm,
-    /// Like [`Star`](Self::Star), but the sender serves only two receivers at a time. Meant for a shared
-    /// medium such as Wi-Fi, where more concurrent transfers only cause packet loss.
+    /// Like [`Star`](Self::Star), but the sender serves few receivers at a time, also for direct delivery. Meant for a
+    /// shared medium such as Wi-Fi, where more concurrent transfers only cause packet loss.
     Turns,
 }

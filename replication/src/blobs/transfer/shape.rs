@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use support::NodeId;
 
+use super::links::slow_start_round_trips;
 use super::{PIECE_BYTES, pull};
 
 /// Assumed time that a relay needs to verify and store a piece before it passes the piece on.
@@ -18,8 +19,8 @@ pub(super) const PIECES_PER_HOP: u64 = 32;
 /// Which nodes send, and who chooses their receivers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// Only the origin sends, to at most this many receivers at a time.
-    Star { max_degree: usize },
+    /// Only the origin sends. `in_turns`, it serves only as many receivers at a time as keep its link busy.
+    Star { in_turns: bool },
     /// The origin arranges the receivers in a tree, the fastest first.
     Tree,
     /// Every receiver chooses its own successors. Without a `fan_out`, their number follows the link.
@@ -27,7 +28,7 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    pub(super) const STAR: Self = Self::Star { max_degree: usize::MAX };
+    pub(super) const STAR: Self = Self::Star { in_turns: false };
 
     pub(super) fn is_star(self) -> bool {
         matches!(self, Self::Star { .. })
@@ -51,7 +52,8 @@ impl Costs {
     /// Returns the degree with which one node reaches `receivers` soonest.
     pub(super) fn best_degree(self, shape: Shape, receivers: usize) -> usize {
         match shape {
-            Shape::Star { max_degree } => max_degree,
+            Shape::Star { in_turns: true } => self.degree_that_fills_the_link(),
+            Shape::Star { in_turns: false } => usize::MAX,
             Shape::Epidemic { fan_out: Some(fan_out) } => fan_out,
             _ => (1..=receivers).min_by_key(|degree| self.duration(shape, receivers, *degree)).unwrap_or(1),
         }
@@ -59,7 +61,8 @@ impl Costs {
 
     /// Returns how many copies at a time it takes to keep a link busy.
     pub(super) fn degree_that_fills_the_link(self) -> usize {
-        2.max((2.0 * self.round_trip.as_secs_f64() / self.copy_s()).ceil() as usize)
+        let idle = (2 + slow_start_round_trips(self.bytes)) * self.round_trip;
+        2.max(1 + (idle.as_secs_f64() / self.copy_s()).ceil() as usize)
     }
 
     /// Estimates the time until `receivers` have the blob, if every node serves `degree` of them at a time.

@@ -8,7 +8,7 @@ use crate::blobs::transfer::links::{Links, MIN_SAMPLE_BYTES};
 use crate::blobs::transfer::protocol::Take;
 use crate::blobs::transfer::shape::{Costs, Shape, shares};
 
-/// A node that has measured nothing lets this many receivers race for the first piece, if the blob has at least
+/// A node once lets this many unmeasured receivers race for the first piece, if the blob has at least
 /// [`MIN_RACE_CHUNKS`]. The piece is at most one in [`RACE_SHARE`] bytes, or one chunk.
 const RACERS: usize = 3;
 pub(super) const MIN_RACE_CHUNKS: usize = 16;
@@ -37,7 +37,9 @@ impl Plan {
         }
         let mut waiting = self.receivers(|node| node.state == State::Waiting);
         let order_matters = waiting.len() > if self.goal.shape == Shape::STAR { count } else { 1 };
-        if std::mem::take(&mut self.may_race) && order_matters && links.uplink(self.goal.origin).is_none() {
+        // Copies to slow receivers look like a slow uplink, so they would never make this node try the others.
+        let is_unexplored = || !links.has_raced && waiting.iter().any(|id| links.speed(*id).is_none());
+        if std::mem::take(&mut self.may_race) && order_matters && is_unexplored() {
             return self.start_race(&waiting);
         }
         waiting.sort_by_key(|id| self.nodes[id].is_late);
@@ -156,6 +158,7 @@ impl Plan {
         if self.count(|node| node.state == State::Racing) == 0 {
             return;
         }
+        links.has_raced = true;
         let losers = self.receivers(|node| node.state == State::Racing);
         self.goal.receivers.sort_by_key(|id| losers.contains(id));
         for id in losers {

@@ -406,6 +406,17 @@ mod tests {
     }
 
     #[test]
+    fn unmeasured_receivers_race_once_even_after_a_copy_to_another_node() {
+        let mut it = Fixture { links: Links::default(), ..Fixture::new(Shape::Tree, 1) };
+        copy(&mut it.links, 1, 8, BYTES as f64);
+        assert_eq!(it.on(Event::Tick), [(1, 2), (1, 3), (1, 4)]);
+        assert_eq!(it.on(Event::Raced { node: NodeId(3), bytes: 1 }), [(1, 3)]);
+
+        let mut next = Fixture { links: it.links, ..Fixture::new(Shape::Tree, 1) };
+        assert_eq!(next.on(Event::Tick).len(), 1);
+    }
+
+    #[test]
     fn the_needed_copies_form_a_chain_and_then_serve_the_others() {
         let mut it = Fixture::new(Shape::Tree, 3);
         assert_eq!(it.on(Event::Tick), [(1, 2), (2, 3), (3, 4)]);
