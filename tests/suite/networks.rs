@@ -443,6 +443,16 @@ fn a_star_does_not_overflow_a_shared_channel() {
 }
 
 #[test]
+fn an_epidemic_on_a_shared_channel_sends_no_copy_twice() {
+    let job =
+        "--backend gossip --nodes 100 --rounds 3 --fit-time 10s --fraction-train 0.2 --dedicated-aggregator";
+    let summary = finished(&format!("{job} --link wifi-pi3"));
+    // The 19 workers get the model from the training. Headers and heartbeats add about a fifth.
+    let needed_bytes = 3 * 80 * 248_024;
+    assert!(figure(&summary, "/cost/replication_bytes") < needed_bytes * 13 / 10, "{summary}");
+}
+
+#[test]
 fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
     let options = "--backend gossip --nodes 10 --rounds 3 --fit-time 10s --fraction-train 0.12 --no-reuse";
     // Gossip sends each of three checkpoints (248,024 bytes) to nine nodes. Most copies are sent by nodes

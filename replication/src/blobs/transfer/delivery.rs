@@ -14,6 +14,7 @@ use transport::Frame;
 
 use super::executor::Transfer;
 use super::links::MIN_SAMPLE_BYTES;
+use super::options::Exchange;
 use super::plan::{Goal, Others, Plan};
 use super::protocol::{Pull, Subject, pieces};
 use super::pull::PullError;
@@ -116,6 +117,7 @@ impl Transfers {
             bytes: blob.size(),
             chunks: blob.manifest().map_or(1, |manifest| manifest.chunks().len().max(1)),
             shape: self.shape,
+            shares_medium: self.exchange == Exchange::Turns,
             needed: receivers.len(),
             receivers,
             others: Others::Later,

@@ -40,6 +40,8 @@ pub(super) struct Goal {
     pub(super) bytes: u64,
     pub(super) chunks: usize,
     pub(super) shape: Shape,
+    /// Whether all copies share one medium, whoever sends them.
+    pub(super) shares_medium: bool,
     /// The possible receivers, best first.
     pub(super) receivers: Vec<NodeId>,
     /// How many of their copies somebody waits for.
@@ -374,6 +376,7 @@ mod tests {
             let goal = Goal {
                 origin: NodeId(1),
                 is_arriving: false,
+                shares_medium: false,
                 bytes: BYTES,
                 chunks: 100,
                 shape,

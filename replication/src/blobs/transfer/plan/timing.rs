@@ -49,6 +49,13 @@ impl Plan {
             _ => return None,
         };
 
+        // Relays on a shared medium take each other's airtime, so any copy may be the last one to finish.
+        let expected = if self.goal.shares_medium && !self.goal.shape.is_star() {
+            expected.max(self.expected(origin, id, self.goal.bytes, self.nodes.len(), links))
+        } else {
+            expected
+        };
+
         let source = Some(&self.nodes[&from]).filter(|source| source.state == State::Stored)?;
         let after_source = if self.goal.chunks > 1 {
             expected.div_f64(MAX_SLOWDOWN)
