@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{Changed, modified_ns};
+use super::{Changed, Listing, modified_ns};
 
 const ATTEMPTS: u32 = 40;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(1);
@@ -46,10 +46,14 @@ fn read(root: &Path, path: &Path) -> io::Result<Option<Captured>> {
 }
 
 /// Returns those of the files `paths` in `root` that exist.
-pub(super) fn capture(root: &Path, paths: &BTreeSet<PathBuf>) -> Result<Vec<Captured>, Changed> {
+pub(super) fn capture(
+    root: &Path,
+    paths: &BTreeSet<PathBuf>,
+    listing: &Listing,
+) -> Result<Vec<Captured>, Changed> {
     let mut attempt = 1;
     loop {
-        match read_twice(root, paths, attempt > ATTEMPTS / 2) {
+        match read_twice(root, paths, listing) {
             Err(_) if attempt < ATTEMPTS => attempt += 1,
             outcome => return outcome.map_err(|path| Changed(root.join(path))),
         }
@@ -58,11 +62,11 @@ pub(super) fn capture(root: &Path, paths: &BTreeSet<PathBuf>) -> Result<Vec<Capt
 }
 
 /// Fails with a file that has changed between the two reads. A file that is overwritten in place is empty for a moment,
-/// so that fails too, unless it `may_be_empty`.
+/// so that fails too, unless it was already empty in `listing`.
 fn read_twice<'a>(
     root: &Path,
     paths: &'a BTreeSet<PathBuf>,
-    may_be_empty: bool,
+    listing: &Listing,
 ) -> Result<Vec<Captured>, &'a PathBuf> {
     let first = paths.iter().map(|path| read(root, path).map_err(|_| path)).collect::<Result<Vec<_>, _>>()?;
 
@@ -70,7 +74,7 @@ fn read_twice<'a>(
         let second = read(root, path).map_err(|_| path)?;
         let is_empty = first.as_ref().is_some_and(|first| first.content.is_empty());
         if first.as_ref().map(Captured::state) != second.as_ref().map(Captured::state)
-            || (is_empty && !may_be_empty)
+            || (is_empty && !listing.is_empty_file(path))
         {
             return Err(path);
         }

@@ -121,6 +121,10 @@ impl Listing {
         self.state.get(path).and_then(Option::as_ref).or(self.logs.get(path)) == Some(&Stamp::of(now))
     }
 
+    pub(super) fn is_empty_file(&self, path: &Path) -> bool {
+        matches!(self.state.get(path), Some(Some(Stamp { bytes: 0, .. })))
+    }
+
     pub(crate) fn changes_since(&self, earlier: &Self) -> Vec<Change> {
         let change = |path: &PathBuf, kind, stamp: &Option<Stamp>| Change {
             path: path.clone(),

@@ -161,7 +161,7 @@ impl Source {
         listing: Listing,
         restless: &BTreeSet<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let captured = capture(root, restless)?;
+        let captured = capture(root, restless, &listing)?;
         let mut source = Self::scan_where(root, &|path| !exclude.matches(path) && !restless.contains(path))?;
         // The lengths of two logs that have both grown during the scan may not belong together.
         let has_grown = |item: &&Item| item.path.metadata().is_ok_and(|now| now.len() != item.entry.bytes);
@@ -396,6 +396,21 @@ mod tests {
             append(name).unwrap();
             assert_eq!(source.verify().is_ok(), is_stored, "{name}");
         }
+    }
+
+    #[test]
+    fn a_restless_file_is_not_copied_while_it_is_being_overwritten() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        let exclude = Exclude::default();
+        let restless = BTreeSet::from(["state.json".into()]);
+        let scan = |listing| Source::scan_live(root, &exclude, listing, &restless);
+
+        std::fs::write(root.join("state.json"), "{}").unwrap();
+        let before = Listing::of(root, &exclude).unwrap();
+        File::create(root.join("state.json")).unwrap();
+        assert!(scan(before).is_err_and(|error| error.is::<Changed>()));
+        assert!(scan(Listing::of(root, &exclude).unwrap()).is_ok());
     }
 
     #[test]

@@ -38,6 +38,8 @@ struct Activity {
     since: Instant,
     changed_at: Instant,
     last_kind: ChangeKind,
+    /// Whether the last change has emptied the file. Until the activity ends, its writer is probably only held up.
+    is_emptied: bool,
     rewrites: u32,
     /// The value of [`Pace::bursts`] at its start.
     bursts_before: u32,
@@ -162,12 +164,14 @@ impl Pace {
             since: now,
             changed_at: now,
             last_kind: *kind,
+            is_emptied: false,
             rewrites: 0,
             bursts_before: self.bursts,
         };
         let activity = self.activities.entry(path.clone()).or_insert(new);
         activity.changed_at = now;
         activity.last_kind = *kind;
+        activity.is_emptied = *kind == ChangeKind::Shrunk && *file_bytes == Some(0);
         activity.rewrites += u32::from(*kind != ChangeKind::Grown);
 
         let is_repeated = activity.rewrites > REPEATS || self.bursts >= activity.bursts_before + REPEATS;
@@ -210,6 +214,7 @@ impl Pace {
         if self.unsaved.is_none()
             || self.observed_at < self.saved_at + self.every
             || self.calm.rest < SHORT_REST
+            || self.activities.values().any(|activity| activity.is_emptied)
         {
             return false;
         }

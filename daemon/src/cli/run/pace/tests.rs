@@ -299,3 +299,18 @@ fn a_crash_saves_a_folder_that_is_busy_by_nature_but_not_one_long_write() {
     assert!(!crashes(36_000, 1000, &new_files));
     assert!(!crashes(50, 1000, &|_| change("model", ChangeKind::Grown, 10)));
 }
+
+#[test]
+fn a_save_waits_for_an_emptied_file_but_not_for_ever() {
+    let mut looks = vec![Look::default(); 100];
+    add_busy_file(&mut looks, ChangeKind::Written, 1);
+    let busy = looks[0].changes[0].clone();
+    let mut run = Run::of(&looks, 1, 1);
+    run.look(&[Change { kind: ChangeKind::Shrunk, file_bytes: Some(0), ..busy }]);
+
+    let wanted = [(); 25].map(|()| {
+        run.look(&[]);
+        run.pace.wants_save()
+    });
+    assert!(!wanted[..19].contains(&true) && wanted[24], "{wanted:?}");
+}
