@@ -515,7 +515,10 @@ fn free_ports() -> u16 {
     wait_for("two free ports", || {
         let first = UdpSocket::bind("[::]:0").ok()?;
         let port = first.local_addr().ok()?.port();
-        UdpSocket::bind(("::", port.checked_add(1)?)).ok().map(|_| port)
+        let next = port.checked_add(1)?;
+        let is_free_for_tcp = |port| TcpListener::bind(("::", port)).is_ok();
+        (UdpSocket::bind(("::", next)).is_ok() && is_free_for_tcp(port) && is_free_for_tcp(next))
+            .then_some(port)
     })
 }
 
