@@ -111,7 +111,9 @@ fn two_runs_side_by_side_complete_and_their_counts_agree() {
 fn the_packets_of_a_killed_node_are_counted_too() {
     let dir = tempfile::tempdir().unwrap();
     let output =
-        harness(dir.path(), &["--rounds", "3", "--fault", "kill@aggregator,round:2"]).output().unwrap();
+        harness(dir.path(), &["--rounds", "3", "--exchange", "star", "--fault", "kill@aggregator,round:2"])
+            .output()
+            .unwrap();
     let run = finished(dir.path(), output);
     assert_eq!(run.summary["faults_injected"], 1);
     run.assert_counts_agree(false);
