@@ -428,7 +428,8 @@ fn a_model_of_one_chunk_spreads_as_well_as_a_larger_one() {
     let job = |bytes: u64| {
         finished(&format!("--nodes 30 --rounds 2 --link rate_mbit_per_s=1 --parameter-bytes {bytes}"))
     };
-    let (one_chunk, larger) = (job(262_000), job(263_000));
+    let one_chunk = job(262_000);
+    let larger = job(263_000);
     for cost in ["/job_ns", "/cost/all_bytes"] {
         assert!(figure(&one_chunk, cost) < figure(&larger, cost) * 5 / 4, "{cost}: {one_chunk} {larger}");
     }

@@ -29,6 +29,8 @@ const MAX_RESTLESS_BYTES: u64 = 4 << 20;
 const MAX_RESTLESS_FILES: usize = 32;
 /// A save is overdue once it has waited this much longer than the program's pauses explain.
 pub(super) const MAX_UNREST: Duration = Duration::from_secs(30);
+/// A file that is empty in every pause for this long is meant to be, as a lock file is.
+const MAX_EMPTY_WAIT: Duration = Duration::from_secs(10);
 /// No single checkpoint is written for this long.
 const MAX_WRITE: Duration = Duration::from_secs(600);
 
@@ -214,7 +216,7 @@ impl Pace {
         if self.unsaved.is_none()
             || self.observed_at < self.saved_at + self.every
             || self.calm.rest < SHORT_REST
-            || self.activities.values().any(|activity| activity.is_emptied)
+            || self.awaits_emptied_file()
         {
             return false;
         }
@@ -249,9 +251,18 @@ impl Pace {
 
     /// Returns whether the folder has kept a save waiting for too long.
     pub(super) fn is_overdue(&self) -> bool {
+        self.has_waited(MAX_UNREST)
+    }
+
+    /// Returns whether a save has waited `longer` than the program's pauses explain.
+    fn has_waited(&self, longer: Duration) -> bool {
         let Some((first, _)) = self.unsaved else { return false };
         let due = first.max(self.saved_at + self.every);
-        self.observed_at >= due + MAX_UNREST + 4 * self.calm.required_rest()
+        self.observed_at >= due + longer + 4 * self.calm.required_rest()
+    }
+
+    fn awaits_emptied_file(&self) -> bool {
+        self.activities.values().any(|activity| activity.is_emptied) && !self.has_waited(MAX_EMPTY_WAIT)
     }
 
     /// Records that the command gets a signal, after the last look at the folder.

@@ -314,3 +314,15 @@ fn a_save_waits_for_an_emptied_file_but_not_for_ever() {
     });
     assert!(!wanted[..19].contains(&true) && wanted[24], "{wanted:?}");
 }
+
+#[test]
+fn a_lock_file_that_is_empty_in_every_pause_does_not_prevent_saves() {
+    let mut looks = vec![Look::default(); 1200];
+    for cycle in looks.chunks_mut(15) {
+        cycle[0].changes = vec![change("lock", ChangeKind::Grown, 5)];
+        cycle[1].changes =
+            vec![change("model", ChangeKind::Written, LARGE), change("lock", ChangeKind::Shrunk, 0)];
+    }
+    let saves = Run::of(&looks, 10, 1).saves;
+    assert!(saves.len() >= 4, "{saves:?}");
+}
