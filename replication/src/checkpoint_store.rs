@@ -128,6 +128,11 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// Returns the retained checkpoints that this node knows locally, grouped by slot, oldest first.
     fn known(&self) -> Vec<Record>;
 
+    /// Like [`known`](Self::known), for one slot.
+    fn known_in(&self, slot: Slot) -> Vec<Record> {
+        self.known().into_iter().filter(|record| record.id.slot == slot).collect()
+    }
+
     /// Lists all retained checkpoints, grouped by slot, oldest first, without fetching their bytes. As with
     /// [`open`](Self::open), only the aggregator's result is guaranteed to be current.
     ///
@@ -135,6 +140,14 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// [`StoreError::Unavailable`] if this node has to ask another node, and that node does not respond.
     async fn list(&self) -> Result<Vec<Record>, StoreError> {
         Ok(self.known())
+    }
+
+    /// Lists the retained checkpoints of `slot`, newest first.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    async fn history(&self, slot: Slot) -> Result<Vec<Record>, StoreError> {
+        Ok(self.known_in(slot).into_iter().rev().collect())
     }
 
     /// Subscribes to the current epoch as this node sees it. The value is `None` while no aggregator is
@@ -248,14 +261,6 @@ pub trait CheckpointStoreExt: CheckpointStore {
     /// As [`load`](Self::load).
     async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
         self.load(Query::Named(id)).await
-    }
-
-    /// Lists the retained checkpoints of `slot`, newest first.
-    ///
-    /// # Errors
-    /// As [`list`](CheckpointStore::list).
-    async fn history(&self, slot: Slot) -> Result<Vec<Record>, StoreError> {
-        Ok(self.list().await?.into_iter().rev().filter(|record| record.id.slot == slot).collect())
     }
 
     /// Returns whether the bytes of `digest` are on this node, acknowledged or not.

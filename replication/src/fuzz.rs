@@ -10,7 +10,7 @@ use transport::{Frame, Refusal};
 use crate::acknowledged::Query;
 use crate::blobs::Promise;
 pub use crate::blobs::fuzz_layout as layout;
-use crate::blobs::transfer::protocol::{Await, OrderHead, Outcome, Pull, Pulled};
+use crate::blobs::transfer::protocol::{Await, OrderHead, Outcome, Pull, Pulled, UnderWay};
 use crate::checkpoint::{Manifest, Record};
 use crate::checkpoint_store::Receipt;
 use crate::error::StoreError;
@@ -66,7 +66,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::READ => stable(frame, again::<Option<Record>>),
         wire::RECORDS => wire::decode::<Vec<Record>>(&frame.clone().into_body()).map(drop),
         wire::BLOB_ORDER => stable(frame, again::<Outcome>),
-        wire::BLOB_UNDER_WAY => stable(frame, again::<bool>),
+        wire::BLOB_UNDER_WAY => stable(frame, again::<UnderWay>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
         wire::MEMBERSHIP | wire::EVACUATE => stable(frame, again::<members::Answer>),

@@ -76,7 +76,7 @@ fn usage_errors_name_option_value_and_remedy() {
             "error: --election-timeout 2000ms-1000ms: the low end must be greater than 0 and below",
         ),
         ("--election-timeout 0-1000ms", "error: --election-timeout 0ms-1000ms: the low end"),
-        ("--heartbeat 500ms", "error: --heartbeat 500ms: not below half of the shortest election timeout"),
+        ("--heartbeat 625ms", "error: --heartbeat 625ms: not below half of the shortest election timeout"),
         ("--heartbeat 0", "error: --heartbeat 0ms: below 1ms"),
         ("--network 127.0.0.5", "error: --network 127.0.0.5: not the first address of a /24"),
         ("--network 10.0.0.0", "error: --network 10.0.0.11: not a loopback network"),
@@ -144,8 +144,8 @@ fn usage_errors_name_option_value_and_remedy() {
             "error: --write-quorum 5: gossip needs a majority; use 6 to 10, or --backend chitchat",
         ),
         (
-            "--backend chitchat --heartbeat 400",
-            "error: --heartbeat 400ms: a node would be declared dead before gossip has spread its heartbeat; use at most 375ms, or a longer election timeout",
+            "--backend chitchat --heartbeat 450",
+            "error: --heartbeat 450ms: a node would be declared dead before gossip has spread its heartbeat; use at most 406ms, or a longer election timeout",
         ),
         (
             "--policy rotate:0",
@@ -292,7 +292,7 @@ fn help_names_every_option_with_its_default() {
         "--backend <BACKEND>",
         "[default: 10; on",
         "[default: 120s, or",
-        "[default: 1000-2000ms, longer above 100 nodes and with a slow --link]",
+        "[default: 1250-2000ms, longer above 100 nodes and with a slow --link]",
         "[default: 0.4 of the shortest election timeout, 0.25 with chitchat, at most 2s]",
         "[default: 127.0.0.0;",
         "[default: results/run]",

@@ -454,6 +454,34 @@ fn an_epidemic_on_a_shared_channel_sends_no_copy_twice() {
 }
 
 #[test]
+fn the_copies_that_a_dead_writer_leaves_undone_do_not_choke_a_shared_channel() {
+    let job = "--backend gossip --nodes 40 --rounds 2 --fit-time 1s --link rate_mbit_per_s=3,shared_air=true";
+    side_by_side(1..=3, |seed| {
+        let job = format!("{job} --seed {seed}");
+        let undisturbed = simulated(&job);
+        let mut puts = csv::Reader::from_reader(undisturbed["checkpoints.csv"].as_slice());
+        let put: BTreeMap<String, String> = puts.deserialize().next().unwrap().unwrap();
+        let [ended_ns, put_ns] = ["at_ns", "put_ns"].map(|column| put[column].parse::<u64>().unwrap());
+
+        // By then all nodes have heard of the checkpoint, and a few have its bytes.
+        let kill_ms = (ended_ns - put_ns * 3 / 4) / 1_000_000;
+        let summary = finished(&format!("{job} --fault kill@aggregator,time:{kill_ms}ms"));
+        // The successor sends that model to all workers, so the store should send little more than heartbeats.
+        let copies_bytes = 39 * 248_024;
+        assert!(figure(&summary, "/cost/replication_bytes") < copies_bytes / 2, "{summary}");
+    });
+}
+
+#[test]
+fn gossip_leaves_three_quarters_of_a_crowded_channel_to_the_job() {
+    let job = "--backend gossip --nodes 60 --rounds 3 --fit-time 5s --parameter-bytes 40kB";
+    side_by_side(1..=4, |seed| {
+        let summary = finished(&format!("{job} --link rate_mbit_per_s=1,shared_air=true --seed {seed}"));
+        assert!(figure(&summary, "/cost/idle_bytes_per_s") < 125_000 / 4, "{summary}");
+    });
+}
+
+#[test]
 fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
     let options = "--backend gossip --nodes 10 --rounds 3 --fit-time 10s --fraction-train 0.12 --no-reuse";
     // Gossip sends each of three checkpoints (248,024 bytes) to nine nodes. Most copies are sent by nodes

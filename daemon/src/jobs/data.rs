@@ -38,8 +38,8 @@ pub(super) async fn fetch(
     let peers = node.planes.replication.connected().borrow().clone();
     // If the store has a record for this data, read through the store: it may already be downloading the
     // data, and it knows which nodes have it.
-    let known = node.store.known().into_iter().rfind(|record| record.digest == digest && replicas.is_empty());
-    if let Some(known) = known
+    if replicas.is_empty()
+        && let Some(known) = node.store.known().into_iter().rfind(|record| record.digest == digest)
         && let Some(checkpoint) = node.store.open(Query::Named(known.id)).await?
     {
         let (_, blob) = checkpoint.into_parts();

@@ -126,8 +126,7 @@ impl Jobs {
             }
         }
 
-        let slot = job.slot();
-        let record = self.store().known().into_iter().rfind(|record| record.id.slot == slot);
+        let record = self.store().known_in(job.slot()).pop();
         let replica = record.as_ref().and_then(Catalog::of).unwrap_or_else(|| Catalog::empty(job.clone()));
         let saved = self.claims.with(job, token, |held| {
             let is_sending = held.committing.try_lock().is_err();

@@ -24,8 +24,7 @@ impl Jobs {
     /// Returns the retained checkpoints of `job` in this host's replica, which may be behind.
     #[must_use]
     pub fn local_catalog(&self, job: &JobName) -> Option<Catalog> {
-        let slot = job.slot();
-        Catalog::all(self.store().known().iter().filter(|record| record.id.slot == slot)).pop()
+        Catalog::all(&self.store().known_in(job.slot())).pop()
     }
 
     /// Adds to the `error` of a read what can still be read on this host.

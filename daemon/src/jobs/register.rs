@@ -8,8 +8,7 @@ use parking_lot::Mutex;
 use replication::blobs::PinnedBlob;
 use replication::checkpoint::Holders;
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, Digest, Epoch, Metadata, Query, Receipt,
-    Record, Slot, StoreError,
+    AnyStore, Checkpoint, CheckpointId, Digest, Epoch, Metadata, Query, Receipt, Record, Slot, StoreError,
 };
 
 use crate::Error;

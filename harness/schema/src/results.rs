@@ -10,7 +10,7 @@ use crate::units::show_ns;
 pub const LAYOUT: u32 = 2;
 /// Version of the protocols' behaviour. Reports mark results that another version measured. Raise it with every change
 /// to the stores that moves their times or traffic; the test `protocol_version` notices such changes.
-pub const PROTOCOLS: u32 = 7;
+pub const PROTOCOLS: u32 = 8;
 /// File name of the trained model in a results folder.
 pub const MODEL: &str = "model.safetensors";
 

@@ -192,7 +192,7 @@ fn every_backend_has_defaults_that_fit_it() {
     assert_eq!(plan(&["--workload", "kv"]).common.payload, Payload::Inline);
     assert_eq!(
         (raft.common.election_timeout.hi_ns(), raft.common.heartbeat_ns),
-        (2_000_000_000, 400_000_000)
+        (2_000_000_000, 500_000_000)
     );
     let subset = plan(&["--backend", "raft-subset"]);
     assert_eq!(subset.options, RaftSubset { voters: 3 }.into());
@@ -200,9 +200,9 @@ fn every_backend_has_defaults_that_fit_it() {
     assert_eq!(subset.common.autopilot, Some(Autopilot { voter_grace_ns: 3_000_000_000, min_voters: 3 }));
     assert_eq!(subset.common.payload, Payload::Digest);
     let gossip = plan(&["--backend", "gossip"]);
-    assert_eq!(gossip.options, Gossip { write_quorum: 6, suspicion: Thousandths(3750) }.into());
-    assert_eq!((gossip.common.payload, gossip.common.heartbeat_ns), (Payload::Digest, 400_000_000));
-    assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
+    assert_eq!(gossip.options, Gossip { write_quorum: 6, suspicion: Thousandths(3250) }.into());
+    assert_eq!((gossip.common.payload, gossip.common.heartbeat_ns), (Payload::Digest, 500_000_000));
+    assert_eq!(gossip.detection_ns().0, 1_625_000_000, "the middle of the election timeout");
     assert_eq!(plan(&["--backend", "local"]).options, Local::default().into());
     for backend in ["none", "local", "raft", "raft-subset", "gossip"] {
         plan(&["--backend", backend, "--nodes", "2"]);
@@ -217,9 +217,9 @@ fn timers_of_large_clusters_are_longer_unless_they_are_given() {
             plan(&words.split_whitespace().collect::<Vec<_>>()).common;
         [election_timeout.from_ms, election_timeout.to_ms, heartbeat_ns / 1_000_000]
     };
-    assert_eq!(timers(""), [2000, 4000, 800]);
-    assert_eq!(timers("--backend chitchat"), [2000, 4000, 500]);
-    assert_eq!(timers("--heartbeat 90"), [2000, 4000, 90]);
+    assert_eq!(timers(""), [2500, 4000, 1000]);
+    assert_eq!(timers("--backend chitchat"), [2500, 4000, 625]);
+    assert_eq!(timers("--heartbeat 90"), [2500, 4000, 90]);
     assert_eq!(timers("--election-timeout 500-900"), [500, 900, 200]);
     assert_eq!(timers("--election-timeout 5-10s"), [5000, 10_000, 2000]);
     assert_eq!(timers("--election-timeout 5-10s --backend chitchat"), [5000, 10_000, 1250]);
@@ -256,12 +256,12 @@ fn timers_of_slow_links_are_longer() {
         let CommonOptions { election_timeout, heartbeat_ns, .. } = settings.common;
         [election_timeout.from_ms, election_timeout.to_ms, heartbeat_ns / 1_000_000]
     };
-    assert_eq!(timers("--link lan"), [1000, 2000, 400]);
-    assert_eq!(timers("--link delay_ms=100"), [1500, 3000, 600]);
+    assert_eq!(timers("--link lan"), [1250, 2000, 500]);
+    assert_eq!(timers("--link delay_ms=100"), [1875, 3000, 750]);
     assert_eq!(timers("--link delay_ms=100 --election-timeout 2-3s"), [2000, 3000, 800]);
     assert_eq!(timers("--link delay_ms=100 --election-timeout 500-900"), [500, 900, 200]);
-    assert_eq!(timers("--link wifi-pi3 --parameter-bytes 12MB"), [1000, 2000, 400]);
-    assert_eq!(timers("--link wifi-pi3 --backend chitchat"), [1000, 2000, 250]);
+    assert_eq!(timers("--link wifi-pi3 --parameter-bytes 12MB"), [1250, 2000, 500]);
+    assert_eq!(timers("--link wifi-pi3 --backend chitchat"), [1250, 2000, 312]);
 }
 
 #[test]

@@ -25,10 +25,10 @@ support::declare_options! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
     pub struct CommonOptions {
         #[serde(flatten)]
-        pub election_timeout: ElectionTimeout = ElectionTimeout { from_ms: 1000, to_ms: 2000 } => {
+        pub election_timeout: ElectionTimeout = ElectionTimeout::outlasting(USUAL_OUTAGE_MS) => {
             "election-timeout", Syntax::Value("LO-HI"), Plain,
             "Time without contact after which a node suspects the aggregator. Gossip uses the middle \
-             of the range; HI is also an external system's lease [default: 1000-2000ms, longer above 100 \
+             of the range; HI is also an external system's lease [default: 1250-2000ms, longer above 100 \
              nodes and with a slow --link]"
         }
 
@@ -119,6 +119,9 @@ support::declare_options! {
     pub static COMMON_OPTIONS;
 }
 
+/// By default, an outage of the leader's link has to last about this long to start an election.
+const USUAL_OUTAGE_MS: u64 = 1000;
+
 /// Cluster size above which [`CommonOptions::of`] scales up the timers.
 const USUAL_NODES: u64 = 100;
 
@@ -131,7 +134,7 @@ const MAX_DERIVED_HEARTBEAT_MS: u64 = 2000;
 
 impl CommonOptions {
     /// Returns the default settings of `backend` under `conditions`. On fast links, the election timeout is
-    /// 1-2 s.
+    /// 1.25-2 s.
     ///
     /// Above 100 nodes, all timers grow with the square root of the cluster size. This is a compromise: fixed
     /// timers would let heartbeat traffic grow in proportion to the cluster, and proportional timers would do
@@ -142,9 +145,9 @@ impl CommonOptions {
     #[must_use]
     pub fn of(backend: &Description, conditions: &Conditions) -> Self {
         let stretch = (conditions.nodes.max(USUAL_NODES) as f64 / USUAL_NODES as f64).sqrt();
-        let stretched_ms = (1000.0 * stretch).round() as u64;
-        let from_ms = stretched_ms.max(5 * conditions.answered_ns() / NS_PER_MS);
-        let election_timeout = ElectionTimeout { from_ms, to_ms: 2 * from_ms };
+        let stretched_ms = (USUAL_OUTAGE_MS as f64 * stretch).round() as u64;
+        let outage_ms = stretched_ms.max(5 * conditions.answered_ns() / NS_PER_MS);
+        let election_timeout = ElectionTimeout::outlasting(outage_ms);
         Self {
             payload: backend.payload,
             delivery: backend.delivery,

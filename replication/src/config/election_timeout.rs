@@ -20,6 +20,14 @@ pub struct ElectionTimeout {
 }
 
 impl ElectionTimeout {
+    /// Returns a range that, on average, outlasts an outage of `outage_ms`.
+    ///
+    /// The timeout runs from the last heartbeat, which is on average half an interval old when an outage begins. With
+    /// [sparse heartbeats](super::Description::SPARSE_HEARTBEAT_NS), that uses up a fifth of the lower bound.
+    pub(super) const fn outlasting(outage_ms: u64) -> Self {
+        Self { from_ms: outage_ms * 5 / 4, to_ms: 2 * outage_ms }
+    }
+
     /// Returns the lower bound in nanoseconds, the unit of results.
     #[must_use]
     pub fn lo_ns(self) -> u64 {

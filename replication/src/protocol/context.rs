@@ -328,7 +328,7 @@ impl Context {
             let queued = self.transfers.enqueue(self.local(), record.id, record.bytes);
             let mut first = None;
             match writer {
-                Some(writer) => first = self.transfers.await_delivery(writer, digest, &needed).await,
+                Some(writer) => first = self.transfers.await_delivery(writer, record, &needed).await,
                 // Let the records that have arrived together with this one enter the queue.
                 None => tokio::time::sleep(Duration::from_millis(1)).await,
             }

@@ -34,7 +34,7 @@ pub(crate) use self::site::Site;
 use crate::acknowledged::Query;
 pub use crate::acknowledged::{Acknowledged, Admission, may_write};
 use crate::blobs::PinnedBlob;
-use crate::checkpoint::{Checkpoint, Record};
+use crate::checkpoint::{Checkpoint, Record, Slot};
 use crate::checkpoint_store::{Confirmation, Receipt};
 use crate::config::ConfigError;
 use crate::error::StoreError;
@@ -63,6 +63,11 @@ pub trait Protocol: Any + fmt::Display + Send + Sync {
 
     /// Returns the retained checkpoints that this node knows to be acknowledged, grouped by slot, oldest first.
     fn records(&self) -> Vec<Record>;
+
+    /// Like [`records`](Self::records), for one slot. Override it if your store is to hold thousands of slots.
+    fn records_in(&self, slot: Slot) -> Vec<Record> {
+        self.records().into_iter().filter(|record| record.id.slot == slot).collect()
+    }
 
     /// Finds an acknowledged checkpoint and fetches its bytes. Before a leader reads the newest checkpoint of a
     /// slot, the store calls [`confirm`](Self::confirm).

@@ -28,7 +28,7 @@ pub use self::survivor::{LogState, ReadLog, Survivor};
 use crate::acknowledged::{Query, may_write};
 use crate::blobs::transfer::{Transfers, frame_timeout, stall_timeout};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Holders, Record};
+use crate::checkpoint::{Checkpoint, Holders, Record, Slot};
 use crate::checkpoint_store::{CheckpointStore, Confirmation, MemberChange, Receipt};
 use crate::config::{Description, Payload};
 use crate::error::StoreError;
@@ -399,12 +399,26 @@ impl CheckpointStore for Store {
         self.inner.replicator.records()
     }
 
+    fn known_in(&self, slot: Slot) -> Vec<Record> {
+        self.inner.protocol.records_in(slot).into_iter().map(Record::resolved).collect()
+    }
+
     async fn list(&self) -> Result<Vec<Record>, StoreError> {
         if !self.status().knows_all_records {
             return forward::records(&self.inner.context, self.inner.pilot.current()).await;
         }
         self.inner.catch_up_if_leading().await?;
         Ok(self.known())
+    }
+
+    async fn history(&self, slot: Slot) -> Result<Vec<Record>, StoreError> {
+        let records = if self.status().knows_all_records {
+            self.inner.catch_up_if_leading().await?;
+            self.known_in(slot)
+        } else {
+            self.list().await?
+        };
+        Ok(records.into_iter().rev().filter(|record| record.id.slot == slot).collect())
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {

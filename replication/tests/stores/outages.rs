@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 const BACKENDS: [&str; 4] = ["raft", "raft-subset", "gossip", "ledger"];
 const NODES: u64 = 5;
 const OUTAGE: Duration = Duration::from_secs(4);
-/// The longest failover with the default timers, which are 1 to 2 s.
+/// The longest failover with the default timers, which are 1.25 to 2 s.
 const USUAL_FAILOVER: Duration = Duration::from_millis(2500);
 
 async fn start(backend: &str, adaptive: bool) -> TestCluster {
@@ -60,6 +60,17 @@ fn repeated_outages_cause_one_failover_and_a_crash_is_still_detected() {
             assert_eq!(outages(&cluster, 6, OUTAGE, Duration::from_secs(15)).await, 1, "{backend}");
             let took = failover(&mut cluster).await;
             assert!(took < USUAL_FAILOVER * 8, "{backend}: {took:?}");
+        });
+    }
+}
+
+#[test]
+fn the_default_timeout_outlasts_a_short_outage_at_any_moment_between_two_heartbeats() {
+    for backend in BACKENDS {
+        simulate(1, async {
+            let cluster = start(backend, false).await;
+            let [outage, pause] = [700, 3013].map(Duration::from_millis);
+            assert_eq!(outages(&cluster, 100, outage, pause).await, 0, "{backend}");
         });
     }
 }

@@ -384,9 +384,7 @@ impl Jobs {
         if let Ok(Some(Ok(index))) = Box::pin(asked).await {
             return Snapshot { index, is_current: true };
         }
-        let records = self.store().known();
-        let slot = job.history_slot();
-        let index = records.iter().rfind(|record| record.id.slot == slot).and_then(Index::of);
+        let index = self.store().known_in(job.history_slot()).last().and_then(Index::of);
         Snapshot { index: index.unwrap_or_default(), is_current: false }
     }
 

@@ -41,10 +41,7 @@ impl Leader {
     }
 
     pub(super) fn is_unreplicated(&self, job: &Job, lag: Lag) -> bool {
-        let replica = || {
-            let records = self.node.store.known();
-            records.iter().rfind(|record| record.id.slot == job.name.slot()).and_then(Catalog::of)
-        };
+        let replica = || self.node.store.known_in(job.name.slot()).last().and_then(Catalog::of);
         let catalog = job.catalog.known().or_else(replica);
         Some(lag.saved_round) > catalog.and_then(|catalog| catalog.newest_round())
     }

@@ -49,6 +49,14 @@ def chunk_key(version, index):
     return b"chunk/%s/%08d" % (version, index)
 
 
+def equivalent_timeout_ms(low_ms: int, high_ms: int, nodes: int) -> int:
+    """Returns etcd's timeout T. Its followers draw from T to 2T, and the first should fire as with the given range.
+
+    The least of `nodes - 1` uniform values is, on average, at `1 / nodes` of their range.
+    """
+    return (low_ms * nodes + high_ms - low_ms) // (nodes + 1)
+
+
 class Etcd:
     def configure(self, request):
         self.node = request.node
@@ -70,7 +78,7 @@ class Etcd:
         rejoins = not os.path.isdir(os.path.join(data, "member", "wal")) and request.retry(
             grpc.RpcError, lambda: self.replace_member(request, clients.values(), peers[self.node])
         )
-        election_ms = min(request.election_timeout_ms[0], MAX_ELECTION_MS)
+        election_ms = min(equivalent_timeout_ms(*request.election_timeout_ms, len(request.nodes)), MAX_ELECTION_MS)
         options = {
             "name": f"node{self.node}",
             "data-dir": data,

@@ -44,8 +44,8 @@ pub enum CaptureError {
     NotPermitted,
     #[error("more than {} ports", filter::MAX_PORTS)]
     TooManyPorts,
-    #[error("cannot capture on {name}: {source}")]
-    System { name: String, source: io::Error },
+    #[error("cannot capture on {name}: {error}")]
+    System { name: String, error: io::Error },
 }
 
 /// Reads the packets of one interface from a packet socket and counts them.
@@ -76,7 +76,7 @@ impl Sniffer {
             return Err(CaptureError::TooManyPorts);
         }
         let name = settings.interface.clone();
-        let failed = |source| CaptureError::System { name: name.clone(), source };
+        let failed = |error| CaptureError::System { name: name.clone(), error };
         let interface = find(&name)?;
         let program = filter::program(settings, interface.is_loopback());
         let ring =
@@ -201,7 +201,7 @@ impl Capture {
             let stop = stop.clone();
             move || sniffer.run(&stop, tell)
         });
-        let failed = |source| CaptureError::System { name: settings.interface.clone(), source };
+        let failed = |error| CaptureError::System { name: settings.interface.clone(), error };
         Ok(Self { stop, thread: Some(thread.map_err(failed)?) })
     }
 

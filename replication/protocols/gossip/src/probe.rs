@@ -6,7 +6,7 @@
 //! not answer, the node asks other peers to ping it (an indirect probe). If they fail too, it suspects the
 //! target and notifies all peers; see [`super::detector`]. A crowded network causes false suspicions, and
 //! broadcasts would crowd it further. There, only a suspicion of the aggregator is broadcast, and the regular probes
-//! carry the others.
+//! carry the others. Nor does a node with news probe extra peers there.
 //!
 //! Because of indirect probes, an aggregator counts as alive even if it reaches too few nodes directly to
 //! complete a write. So an aggregator resigns while it cannot reach a majority directly, like Raft's
@@ -63,7 +63,7 @@ pub(super) async fn run(core: Arc<Core>) {
             let (targets, jitter) = {
                 let state = &mut *core.state();
                 let had_news = state.news_at.is_some_and(|at| now < at + interval * 2);
-                let count = if had_news { core.fan_out() } else { 1 };
+                let count = if had_news && !core.is_crowded() { core.fan_out() } else { 1 };
                 let mut targets = state.probe_targets(core.local, count, successor_is_next);
                 targets.retain(|target| state.take_probe(*target, now, interval));
                 (targets, state.rng.random_range(0.9..1.1))

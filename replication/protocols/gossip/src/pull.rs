@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use rand::seq::IndexedRandom;
 use replication::blobs::PinnedBlob;
 use replication::net::wire;
-use replication::{CheckpointId, Metadata, NodeId, Record, StoreError};
+use replication::{CheckpointId, Metadata, NodeId, Record, Slot, StoreError};
 use transport::{Class, Frame, Refusal};
 
 use super::announce::Announcement;
@@ -51,12 +51,26 @@ impl Core {
             if let Some(record) = core.describe(&announced).await {
                 let asked = OnceLock::new();
                 let sources = || asked.get_or_init(|| core.sources(&announced)).clone();
-                let receiving = core.context.receive(&record, Some(announced.writer()), sources, || true);
+                // Under a new aggregator, the regular probes start this again.
+                let sender = core.sender_of(&announced);
+                let goes_on = || core.sender_of(&announced) == sender;
+                let peer = Some(sender).filter(|sender| *sender != core.local);
+                let receiving = core.context.receive(&record, peer, sources, goes_on);
                 core.complete(&announced, &asked, receiving).await;
             }
             core.state().fetching.remove(&digest);
             core.changes.notify();
         });
+    }
+
+    /// Returns the node that may be delivering a checkpoint. A writer's successor resumes from it, and so sends it to
+    /// the workers.
+    fn sender_of(&self, announced: &Announcement) -> NodeId {
+        let current = self.state().election.current();
+        match (announced.id.slot, current) {
+            (Slot::Global, Some(epoch)) if epoch > announced.id.epoch => epoch.node,
+            _ => announced.writer(),
+        }
     }
 
     /// Returns the reachable nodes from which a checkpoint can be downloaded: its writer, and the nodes that

@@ -327,6 +327,15 @@ impl Protocol for RaftProtocol {
         if self.holds_state() { self.proposer.known() } else { Vec::new() }
     }
 
+    fn records_in(&self, slot: Slot) -> Vec<Record> {
+        if !self.holds_state() {
+            return Vec::new();
+        }
+        self.proposer
+            .machine
+            .read(|acknowledged| acknowledged.row(slot).into_iter().flatten().cloned().collect())
+    }
+
     fn status(&self) -> Status {
         let local = self.local();
         let holds_state = self.holds_state();

@@ -8,15 +8,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rand::RngExt;
 use support::NodeId;
 use tokio::time::{Instant, sleep, timeout};
 use transport::Frame;
 
 use super::executor::Transfer;
-use super::links::MIN_SAMPLE_BYTES;
+use super::links::{CAUTIOUS_BYTES_PER_S, MIN_SAMPLE_BYTES};
 use super::options::Exchange;
 use super::plan::{Goal, Others, Plan};
-use super::protocol::{Pull, Subject, pieces};
+use super::protocol::{Pull, Subject, UnderWay, pieces};
 use super::pull::PullError;
 use super::shape::{PIECES_PER_HOP, Shape};
 use super::{
@@ -29,6 +30,9 @@ use crate::net::wire;
 
 /// Added to every deadline, for the jitter of schedulers and disks.
 const SLACK: Duration = Duration::from_millis(20);
+
+/// Bounds the wait for airtime, because it follows from a rate that a peer has reported.
+const MAX_AIRTIME_WAIT: Duration = Duration::from_secs(300);
 
 impl Transfers {
     /// See [`Context::deliver`](crate::protocol::Context::deliver).
@@ -237,22 +241,44 @@ impl Transfers {
         wait_while(|| any_newer(|plan| !plan.is_reached())).await;
     }
 
-    /// Waits while `writer` is delivering `digest` to this node and it is `needed`. Returns the node to fetch it
-    /// from first.
+    /// Waits while `writer` is delivering the bytes of `record` to this node and they are `needed`. Returns the node
+    /// to fetch them from first.
     pub(crate) async fn await_delivery(
         &self,
         writer: NodeId,
-        digest: Digest,
+        record: &Record,
         needed: impl Fn() -> bool,
     ) -> Option<NodeId> {
         let mut pause = HEDGE_AFTER;
+        let mut bytes_per_s = CAUTIOUS_BYTES_PER_S as u64;
         loop {
             sleep(pause).await;
-            if !needed() || !self.ask_if_under_way(writer, digest, self.transport.local()).await? {
+            let Some(answer) = self.ask_if_under_way(writer, record.digest, self.transport.local()).await
+            else {
+                self.await_airtime(record.bytes, bytes_per_s).await;
+                return None;
+            };
+            if !answer.is_under_way || !needed() {
                 return (!matches!(self.shape, Shape::Epidemic { .. })).then_some(writer);
             }
+            bytes_per_s = answer.uplink_bytes_per_s;
             pause = TRANSFER_GRACE.min(2 * pause);
         }
+    }
+
+    /// On a shared medium, waits for a random time, so that the copies of `bytes` for all nodes fill about half of it.
+    ///
+    /// The nodes that a failed writer has not reached all notice that at once. If they also fetched at once, most
+    /// packets would be lost, and with them those of the election.
+    async fn await_airtime(&self, bytes: u64, bytes_per_s: u64) {
+        if self.exchange != Exchange::Turns {
+            return;
+        }
+        let peers = self.transport.connected().borrow().len();
+        let all_copies_s = peers as f64 * bytes as f64 / bytes_per_s.max(1) as f64;
+        let window_s = (2.0 * all_copies_s).min(MAX_AIRTIME_WAIT.as_secs_f64());
+        let wait_s = self.state().rng.random_range(0.0..=window_s);
+        sleep(Duration::from_secs_f64(wait_s)).await;
     }
 
     /// Asks `peer` whether it knows of a running delivery of `digest` to `receiver`. `None` if it does not answer.
@@ -261,7 +287,7 @@ impl Transfers {
         peer: NodeId,
         digest: Digest,
         receiver: NodeId,
-    ) -> Option<bool> {
+    ) -> Option<UnderWay> {
         let question = Frame::new(wire::BLOB_UNDER_WAY, wire::encode(&(digest, receiver)));
         let answer = self.transport.request(peer, self.classes.control, question);
         let answer = self.timers.transfer(Some(peer), 2 * RECHECK_INTERVAL, answer).await.ok()?.ok()?;
@@ -280,7 +306,8 @@ impl Transfers {
                     .iter()
                     .any(|run| run.subject.digest == digest && run.plan().is_pending(receiver))
         };
-        wire::response(&is_under_way)
+        let uplink_bytes_per_s = self.blobs.links().uplink_or_assumed(self.transport.local()) as u64;
+        wire::response(&UnderWay { is_under_way, uplink_bytes_per_s })
     }
 }
 

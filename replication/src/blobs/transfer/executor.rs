@@ -431,9 +431,10 @@ impl Executor {
         if !matches!(in_time, Ok(Some(_))) {
             let _ = self.silent.try_send(node);
         }
-        match in_time {
-            Ok(answer) => answer == Some(true),
-            Err(_) => answer.await == Some(true),
-        }
+        let answer = match in_time {
+            Ok(answer) => answer,
+            Err(_) => answer.await,
+        };
+        answer.is_some_and(|answer| answer.is_under_way)
     }
 }

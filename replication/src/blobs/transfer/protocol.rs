@@ -6,7 +6,7 @@
 //! | `BLOB_AWAIT` | `Await` | | empty, once the blob is stored |
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
 //! | `BLOB_ABANDONED` | a list of `Promise` | | for each, whether the leader has abandoned its write |
-//! | `BLOB_UNDER_WAY` | a digest and a node | | whether the blob is being delivered to that node |
+//! | `BLOB_UNDER_WAY` | a digest and a node | | `UnderWay` |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
 //! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
@@ -130,6 +130,14 @@ pub(crate) struct Await {
     pub(super) digest: Digest,
     pub(super) write: CheckpointId,
     pub(super) timeout_ms: u64,
+}
+
+/// The answer to the question whether a blob is being delivered to a node.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct UnderWay {
+    pub(super) is_under_way: bool,
+    /// The rate at which the answering node sends. On a shared medium, that is the rate of all nodes together.
+    pub(super) uplink_bytes_per_s: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -137,8 +137,7 @@ impl Replicator {
         replicas: usize,
     ) -> Result<Receipt, StoreError> {
         let id = checkpoint.id();
-        let mut earlier = self.protocol.records();
-        earlier.retain(|record| record.id.slot == id.slot);
+        let earlier = self.protocol.records_in(id.slot);
         let same_bytes = earlier.iter().rfind(|record| record.content_digest() == checkpoint.digest());
         let previous = same_bytes.or(earlier.last()).and_then(Record::pointer);
         let holders =
@@ -343,8 +342,7 @@ impl Replicator {
                 Some(pointer) => blobs.is_held(Slot::Global, pointer.digest),
                 None => blobs.holds(record.digest),
             };
-            let mut global =
-                self.protocol.records().into_iter().filter(|record| record.id.slot == Slot::Global);
+            let mut global = self.protocol.records_in(Slot::Global).into_iter();
             status.held = global.rfind(is_here).map(|record| HeldCheckpoint::from(&record.resolved()));
         }
         status

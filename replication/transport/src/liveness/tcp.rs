@@ -38,8 +38,8 @@ const ESTABLISHED: u8 = 1;
 /// An error of [`TcpLiveness::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum LivenessError {
-    #[error("cannot listen for liveness connections on TCP {address}: {source}")]
-    Listen { address: SocketAddr, source: io::Error },
+    #[error("cannot listen for liveness connections on TCP {address}: {error}")]
+    Listen { address: SocketAddr, error: io::Error },
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
@@ -94,7 +94,7 @@ impl TcpLiveness {
     ) -> Result<Arc<Self>, LivenessError> {
         let routes = Arc::new(Mutex::new(Routes::new(identity, peers)?));
         let listener = TcpListener::bind(local).await;
-        let listener = listener.map_err(|source| LivenessError::Listen { address: local, source })?;
+        let listener = listener.map_err(|error| LivenessError::Listen { address: local, error })?;
         let local = listener.local_addr().unwrap_or(local);
         let counters = Arc::<Counters>::default();
         let held = OpenConnections::default();

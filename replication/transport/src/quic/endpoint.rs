@@ -36,7 +36,7 @@ impl Bound {
     /// Binds the socket of `config`. It accepts no connections yet.
     pub(super) fn open(config: &QuicConfig) -> Result<Self, BindError> {
         tokio::runtime::Handle::try_current().map_err(|_| BindError::NoRuntime)?;
-        let failed = |source| BindError::Socket { addr: config.bind, source };
+        let failed = |error| BindError::Socket { addr: config.bind, error };
         let (socket, granted_buffer) = socket::open(config.bind, config.socket_buffer_bytes)?;
         let mut socket = TokioRuntime.wrap_udp_socket(socket).map_err(failed)?;
         let bare_socket = Arc::downgrade(&socket);

@@ -215,8 +215,8 @@ impl fmt::Debug for QuicConfig {
 pub enum BindError {
     #[error("UDP port {} of {} is already in use by another process", .addr.port(), .addr.ip())]
     AddressInUse { addr: SocketAddr },
-    #[error("cannot open a UDP socket on {addr}: {source}")]
-    Socket { addr: SocketAddr, source: std::io::Error },
+    #[error("cannot open a UDP socket on {addr}: {error}")]
+    Socket { addr: SocketAddr, error: std::io::Error },
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("cannot set up TLS for QUIC: {0}")]

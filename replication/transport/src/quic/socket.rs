@@ -69,7 +69,7 @@ const CONNECTION_ID_BYTES: usize = 8;
 /// Binds a UDP socket to `addr` and requests send and receive buffers of `wanted` bytes. Returns the socket
 /// and the size of the receive buffer that the kernel granted.
 pub(super) fn open(addr: SocketAddr, wanted: usize) -> Result<(UdpSocket, usize), BindError> {
-    let failed = |source: std::io::Error| BindError::Socket { addr, source };
+    let failed = |error: std::io::Error| BindError::Socket { addr, error };
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP)).map_err(failed)?;
     for (what, result) in
         [("receive", socket.set_recv_buffer_size(wanted)), ("send", socket.set_send_buffer_size(wanted))]
@@ -78,9 +78,9 @@ pub(super) fn open(addr: SocketAddr, wanted: usize) -> Result<(UdpSocket, usize)
             tracing::debug!(%addr, %error, "the kernel keeps its default {what} buffer");
         }
     }
-    socket.bind(&addr.into()).map_err(|source| match source.kind() {
+    socket.bind(&addr.into()).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => BindError::AddressInUse { addr },
-        _ => BindError::Socket { addr, source },
+        _ => BindError::Socket { addr, error },
     })?;
     // Linux reports twice the granted size. The other half is for its own bookkeeping.
     let granted = socket.recv_buffer_size().map_err(failed)? / 2;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use gossip::{Gossip, Thousandths};
 use replication::event::StoreEvent;
+use replication::net::wire;
 use replication::testkit::TestCluster;
 use replication::testkit::conformance::parameters;
 use replication::{
@@ -300,7 +301,7 @@ impl Handler for StuckReplica {
     async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         match request.tag {
             PING => Ok(Frame::new(0, vec![0, 0, 0])),
-            BLOB_UNDER_WAY => Ok(Frame::new(0, vec![1])),
+            BLOB_UNDER_WAY => Ok(wire::response(&(true, 1_000_000_u64))),
             _ => std::future::pending().await,
         }
     }
