@@ -98,7 +98,7 @@ fn a_bad_store_option_is_named_by_file_and_key_and_nothing_is_written() {
         ("election_timeout_ms = 1000", "write two positive whole numbers"),
         ("heartbeat_ms = 0", "below 1ms"),
         ("heartbeat_ms = -1", "write a positive whole number"),
-        ("heartbeat_ms = 500", "not below half of the shortest election timeout"),
+        ("heartbeat_ms = 625", "not below half of the shortest election timeout"),
         ("compression = \"zip\"", "unknown variant `zip`"),
         ("fast_failover = 1", "provided string was not `true` or `false`"),
         ("voter_grace_s = 0", "one late heartbeat"),

@@ -145,7 +145,7 @@ fn usage_errors_name_option_value_and_remedy() {
         ),
         (
             "--backend chitchat --heartbeat 450",
-            "error: --heartbeat 450ms: a node would be declared dead before gossip has spread its heartbeat; use at most 406ms, or a longer election timeout",
+            "error: --heartbeat 450ms: a node would be declared dead before gossip has spread its heartbeat; use at most 406.25ms, or a longer election timeout",
         ),
         (
             "--policy rotate:0",

@@ -32,6 +32,12 @@ struct Answers {
     latest_at: Instant,
 }
 
+impl Answers {
+    fn delay(&self) -> Duration {
+        self.latest - self.quickest
+    }
+}
+
 /// The interval between the heartbeats of one node, or of the leader that it follows.
 #[derive(Debug)]
 pub(super) struct Pace {
@@ -71,10 +77,15 @@ impl Pace {
     /// Adapts the interval to the recent answers, in a cluster of `nodes`.
     pub(super) fn adapt(&mut self, nodes: usize, now: Instant) {
         let Some(delay) = self.queueing_delay(now) else { return };
+        let Some(newest) = self.answers.values().max_by_key(|answers| answers.latest_at) else { return };
 
         // The heartbeats of a few nodes cannot be the cause of a long queue, and slowing them would only delay a failover.
-        let needed = delay.mul_f64(INTERVALS_PER_DELAY.min(nodes as f64 / 2.0));
-        self.set(needed.clamp(self.interval.mul_f64(MAX_DECLINE), self.interval.mul_f64(MAX_GROWTH)));
+        let factor = INTERVALS_PER_DELAY.min(nodes as f64 / 2.0);
+
+        // Gossip asks one peer per interval, so the late answers of an outage stay the majority for several intervals.
+        // They must not keep lengthening it once the answers are quick again.
+        let longest = newest.delay().mul_f64(factor).clamp(self.interval, self.interval.mul_f64(MAX_GROWTH));
+        self.set(delay.mul_f64(factor).clamp(self.interval.mul_f64(MAX_DECLINE), longest));
     }
 
     pub(super) fn set(&mut self, interval: Duration) {
@@ -85,7 +96,7 @@ impl Pace {
     fn queueing_delay(&self, now: Instant) -> Option<Duration> {
         let memory = self.interval * INTERVALS_REMEMBERED;
         let recent = self.answers.values().filter(|answers| now - answers.latest_at <= memory);
-        let mut delays: Vec<Duration> = recent.map(|answers| answers.latest - answers.quickest).collect();
+        let mut delays: Vec<Duration> = recent.map(Answers::delay).collect();
 
         let middle = delays.len().checked_sub(1)? / 2;
         Some(*delays.select_nth_unstable(middle).1)
@@ -124,6 +135,14 @@ mod tests {
         let now = &mut Instant::now();
         assert_eq!(beat(&mut Pace::new(ms(400)), now, &[0, 0, 0, 5000, 5000, 5000]), 400);
         assert_eq!(beat(&mut Pace::new(ms(400)), now, &[250, 250]), 400);
+    }
+
+    #[test]
+    fn the_late_answers_of_an_outage_lengthen_the_interval_only_once() {
+        let (pace, now) = (&mut Pace::new(ms(400)), &mut Instant::now());
+        assert_eq!(beat(pace, now, &[5000; 8]), 800);
+        let intervals_ms = [(); 7].map(|()| beat(pace, now, &[0]));
+        assert_eq!(intervals_ms, [800, 800, 800, 600, 450, 400, 400]);
     }
 
     #[test]

@@ -102,8 +102,9 @@ fn crashes_and_long_partitions_do_not_slow_the_next_failover() {
 
 #[test]
 fn a_pause_of_the_process_does_not_slow_the_next_failover() {
-    for backend in BACKENDS {
-        simulate(3, async {
+    for (backend, seed) in BACKENDS.into_iter().flat_map(|backend| (1..=10).map(move |seed| (backend, seed)))
+    {
+        simulate(seed, async {
             let mut cluster = start(backend, true).await;
             cluster.network.isolate(newest_epoch(&cluster).node);
             sleep(USUAL_FAILOVER).await;
