@@ -22,6 +22,10 @@ fn figure(summary: &Value, pointer: &str) -> u64 {
     summary.pointer(pointer).and_then(Value::as_u64).unwrap_or_else(|| panic!("no {pointer} in {summary}"))
 }
 
+fn table(files: &BTreeMap<String, Vec<u8>>, name: &str) -> Vec<BTreeMap<String, String>> {
+    csv::Reader::from_reader(files[name].as_slice()).deserialize().map(Result::unwrap).collect()
+}
+
 /// Returns a `--fault` value that cuts every link between five nodes, except the links for which `keeps`
 /// returns true.
 fn cut_all_but(keeps: impl Fn(u64, u64) -> bool) -> String {
@@ -458,17 +462,18 @@ fn the_copies_that_a_dead_writer_leaves_undone_do_not_choke_a_shared_channel() {
     let job = "--backend gossip --nodes 40 --rounds 2 --fit-time 1s --link rate_mbit_per_s=3,shared_air=true";
     side_by_side(1..=3, |seed| {
         let job = format!("{job} --seed {seed}");
-        let undisturbed = simulated(&job);
-        let mut puts = csv::Reader::from_reader(undisturbed["checkpoints.csv"].as_slice());
-        let put: BTreeMap<String, String> = puts.deserialize().next().unwrap().unwrap();
+        let put = table(&simulated(&job), "checkpoints.csv").remove(0);
         let [ended_ns, put_ns] = ["at_ns", "put_ns"].map(|column| put[column].parse::<u64>().unwrap());
 
         // By then all nodes have heard of the checkpoint, and a few have its bytes.
         let kill_ms = (ended_ns - put_ns * 3 / 4) / 1_000_000;
-        let summary = finished(&format!("{job} --fault kill@aggregator,time:{kill_ms}ms"));
-        // The successor sends that model to all workers, so the store should send little more than heartbeats.
-        let copies_bytes = 39 * 248_024;
-        assert!(figure(&summary, "/cost/replication_bytes") < copies_bytes / 2, "{summary}");
+        let traffic =
+            table(&simulated(&format!("{job} --fault kill@aggregator,time:{kill_ms}ms")), "traffic.csv");
+        let copied = traffic.iter().filter(|row| row["class"] == "blob");
+        let copied_bytes: u64 = copied.map(|row| row["sent_bytes"].parse::<u64>().unwrap()).sum();
+
+        // The successor sends that model to all workers, so only the few whose turn comes before it should fetch it.
+        assert!(copied_bytes < 39 * 248_024 / 4, "seed {seed}: {copied_bytes} B");
     });
 }
 

@@ -97,6 +97,7 @@ fn a_completed_run_ends_although_a_later_aggregator_keeps_starting_over() {
     let files = simulated(
         "--nodes 6 --backend chitchat --write-quorum 1 --rounds 8 --parameter-bytes 1000 --profile prototype \
          --durability disk --min-fit-clients 1 --round-deadline 5s --seed 5 \
+         --election-timeout 1-2s --adaptive-timeout --adaptive-heartbeat \
          --fault omit-receive@all,round:3,for:12s --fault omit-send@majority,random:7,for:6s",
     );
     let starts = String::from_utf8_lossy(&files["events.jsonl"]).matches(r#""event":"restored""#).count();
