@@ -463,7 +463,8 @@ fn the_copies_that_a_dead_writer_leaves_undone_do_not_choke_a_shared_channel() {
     side_by_side(1..=3, |seed| {
         let job = format!("{job} --seed {seed}");
         let put = table(&simulated(&job), "checkpoints.csv").remove(0);
-        let [ended_ns, put_ns] = ["at_ns", "put_ns"].map(|column| put[column].parse::<u64>().unwrap());
+        let ended_ns: u64 = put["at_ns"].parse().unwrap();
+        let put_ns: u64 = put["put_ns"].parse().unwrap();
 
         // By then all nodes have heard of the checkpoint, and a few have its bytes.
         let kill_ms = (ended_ns - put_ns * 3 / 4) / 1_000_000;

@@ -69,7 +69,9 @@ fn the_default_timeout_outlasts_a_short_outage_at_any_moment_between_two_heartbe
     for backend in BACKENDS {
         simulate(1, async {
             let cluster = start(backend, false).await;
-            let [outage, pause] = [700, 3013].map(Duration::from_millis);
+            let outage = Duration::from_millis(700);
+            // No multiple of the heartbeat interval, so that each outage begins at another moment of it.
+            let pause = Duration::from_millis(3013);
             assert_eq!(outages(&cluster, 100, outage, pause).await, 0, "{backend}");
         });
     }
