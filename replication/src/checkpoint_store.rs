@@ -147,7 +147,7 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// # Errors
     /// As [`list`](Self::list).
     async fn history(&self, slot: Slot) -> Result<Vec<Record>, StoreError> {
-        Ok(self.known_in(slot).into_iter().rev().collect())
+        Ok(self.list().await?.into_iter().rev().filter(|record| record.id.slot == slot).collect())
     }
 
     /// Subscribes to the current epoch as this node sees it. The value is `None` while no aggregator is
