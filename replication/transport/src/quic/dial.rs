@@ -14,11 +14,11 @@ use quinn::{Connection, Endpoint};
 use support::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::Shared;
 use super::failure::Failure;
 use super::probe::port_is_closed;
 use super::target::{ConnectFailure, Target, Via, canonical, is_alias};
 use super::tcp::{self, STAGGER};
+use super::{Shared, knock};
 use crate::Lane;
 use crate::identity::server_name;
 
@@ -26,6 +26,8 @@ use crate::identity::server_name;
 const UDP_PATIENCE: Duration = Duration::from_secs(1);
 /// Hosts limit the rate of their ICMP errors, so a closed port may be silent for this long.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
+/// One in so many attempts does not wait for a knock to be answered, which a firewall that inspects QUIC may drop.
+const ATTEMPTS_PER_BLIND_DIAL: u32 = 8;
 
 /// What earlier attempts and connections have shown about a peer.
 #[derive(Debug, Default)]
@@ -88,13 +90,26 @@ pub(super) struct Attempt<'a> {
     pub(super) peer: NodeId,
     pub(super) lane: Lane,
     targets: Vec<Target>,
+    /// Whether a handshake over UDP begins only after a [`knock`] was answered.
+    knocks: bool,
     /// For each target. `None` if it only repeats the address of another.
     failures: Mutex<Vec<Option<Failure>>>,
 }
 
 impl<'a> Attempt<'a> {
-    pub(super) fn new(shared: &'a Shared, endpoint: &'a Endpoint, peer: NodeId, lane: Lane) -> Self {
-        let targets = match shared.pool.live(peer, Lane::Control) {
+    /// It follows `failed` attempts in a row.
+    pub(super) fn new(
+        shared: &'a Shared,
+        endpoint: &'a Endpoint,
+        peer: NodeId,
+        lane: Lane,
+        failed: u32,
+    ) -> Self {
+        let control = shared.pool.live(peer, Lane::Control);
+        let is_missing = control.is_none() && shared.contacts.lock().contains_key(&peer);
+        let knocks = is_missing && !(failed + 1).is_multiple_of(ATTEMPTS_PER_BLIND_DIAL);
+
+        let targets = match control {
             // The bulk connection takes the same way, and so shares a tunnel.
             Some(control) => vec![control.remote_address().into()],
             None => {
@@ -107,7 +122,7 @@ impl<'a> Attempt<'a> {
         };
 
         let failures = vec![Some(Failure::Unreachable(ConnectFailure::NoAnswer)); targets.len()];
-        Self { shared, endpoint, peer, lane, targets, failures: Mutex::new(failures) }
+        Self { shared, endpoint, peer, lane, targets, knocks, failures: Mutex::new(failures) }
     }
 
     pub(super) fn record(&self, target: usize, failure: Failure) {
@@ -187,9 +202,18 @@ impl<'a> Attempt<'a> {
             }
             std::future::pending().await
         };
+        let dial = async {
+            if self.knocks {
+                let timers = &self.shared.handshakes;
+                timers
+                    .first_reply(knock::until_answered(&self.shared.socket, address, timers.initial_rtt()))
+                    .await?;
+            }
+            self.handshake(target, address).await
+        };
         tokio::select! {
             biased;
-            connected = self.handshake(target, address) => connected,
+            connected = dial => connected,
             never = probe, if self.lane == Lane::Control => never,
         }
     }

@@ -70,8 +70,8 @@ pub const FIRST_BACKOFF: Duration = Duration::from_millis(20);
 pub const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// During a long outage, the pause between connection attempts grows beyond [`MAX_BACKOFF`], to the duration
-/// of the outage divided by this number. This saves traffic, because each attempt to reach a silent host
-/// sends several kilobytes. A peer that restarts dials this node itself, so it need not wait for the pause.
+/// of the outage divided by this number. This saves traffic. A peer that restarts dials this node
+/// itself, so it need not wait for the pause.
 const OUTAGE_PER_BACKOFF: u32 = 8;
 
 /// The longest pause between connection attempts.
@@ -185,7 +185,7 @@ pub(super) async fn maintain(
         if shared.pool.live(peer, lane).is_some() {
             continue;
         }
-        let attempt = Attempt::new(&shared, &endpoint, peer, lane);
+        let attempt = Attempt::new(&shared, &endpoint, peer, lane, failures);
         let result = shared.handshakes.completion(dial(&shared, &attempt)).await;
         drop(turn);
 

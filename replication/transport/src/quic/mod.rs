@@ -8,6 +8,7 @@
 //!   release     frees the socket early on close, and counts sent datagrams
 //!   link        dials, accepts, maintains the mesh
 //!   target      where a peer may be; `dial` finds out where it is, and `failure` why it is not
+//!   knock       waits cheaply for a peer that was lost
 //!   tunnel      datagrams in a TCP connection, which `tcp` opens
 //!   admission   slots for connections and requests
 //!   handshakes  timers that follow the measured round trip
@@ -43,6 +44,7 @@ mod endpoint;
 mod failure;
 mod handshakes;
 pub mod impair;
+mod knock;
 mod link;
 mod pool;
 mod probe;
@@ -281,6 +283,7 @@ struct Shared {
     refusals: watch::Sender<Refusals>,
     logged_refusals: Mutex<BTreeMap<String, Instant>>,
     contacts: Mutex<BTreeMap<NodeId, dial::Contact>>,
+    socket: Arc<release::Releasable>,
     tunnels: Arc<tunnel::Tunnels>,
     closed: AtomicBool,
 }
@@ -441,6 +444,7 @@ impl QuicTransport {
             refusals: watch::Sender::new(Refusals::default()),
             logged_refusals: Mutex::default(),
             contacts: Mutex::default(),
+            socket: bound.socket.clone(),
             tunnels: bound.tunnels.clone(),
             closed: AtomicBool::new(false),
             signer: Arc::new(config.identity.keyring()),

@@ -1,5 +1,5 @@
 //! A socket wrapper that lets a closing node free its UDP port while the QUIC library, quinn, still holds the
-//! socket. It also counts the datagrams that quinn sends.
+//! socket. It also counts the datagrams that are sent, and reports who is heard from.
 //!
 //! quinn keeps its socket until every closed connection has drained, which takes three of QUIC's probe
 //! timeouts. These depend on the measured round-trip time, so draining can take a second or more on a busy
@@ -9,12 +9,13 @@ use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
+use super::knock::Listeners;
 use crate::DatagramCount;
 
 type Socket = Arc<dyn AsyncUdpSocket>;
@@ -28,12 +29,14 @@ pub(super) struct Releasable {
     /// All sent datagrams, including those outside any connection. Received datagrams are only counted per
     /// connection.
     pub(super) sent: Arc<Mutex<DatagramCount>>,
+    pub(super) listeners: Listeners,
 }
 
 impl Releasable {
     pub(super) fn new(socket: Socket) -> io::Result<Arc<Self>> {
         let addr = socket.local_addr()?;
-        Ok(Arc::new(Self { addr, socket: RwLock::new(Some(socket)), sent: Arc::default() }))
+        let socket = RwLock::new(Some(socket));
+        Ok(Arc::new(Self { addr, socket, sent: Arc::default(), listeners: Listeners::default() }))
     }
 
     /// Drops the socket. The port becomes free once any wrappers have sent their queued datagrams.
@@ -68,7 +71,11 @@ impl AsyncUdpSocket for Releasable {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        self.socket().as_ref().map_or(Poll::Pending, |socket| socket.poll_recv(cx, bufs, meta))
+        let socket = self.socket();
+        let Some(socket) = socket.as_ref() else { return Poll::Pending };
+        let count = ready!(socket.poll_recv(cx, bufs, meta))?;
+        self.listeners.notify(&meta[..count]);
+        Poll::Ready(Ok(count))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -55,6 +55,14 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     }
 }
 
+/// Returns `address` as a socket for both IP versions names it.
+pub(super) fn as_ipv6(address: SocketAddr) -> SocketAddr {
+    match address {
+        SocketAddr::V4(address) => (address.ip().to_ipv6_mapped(), address.port()).into(),
+        SocketAddr::V6(_) => address,
+    }
+}
+
 /// Returns whether `address` stands for a tunnel. Those have multicast addresses, which no real peer can have.
 pub(super) fn is_alias(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_multicast()

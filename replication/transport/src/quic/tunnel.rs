@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::closing::code;
-use super::target::{canonical, is_alias};
+use super::target::{as_ipv6, canonical, is_alias};
 use crate::handshake_slots::{HandshakeSlot, HandshakeSlots};
 
 /// The largest datagram that quinn accepts. The first two letters of a text protocol are a larger length.
@@ -289,10 +289,7 @@ impl AsyncUdpSocket for Socket {
         while filled < bufs.len() / 2
             && let Poll::Ready(Some((alias, datagram))) = received.poll_recv(cx)
         {
-            let addr = match alias {
-                SocketAddr::V4(alias) if self.is_ipv6 => (alias.ip().to_ipv6_mapped(), alias.port()).into(),
-                _ => alias,
-            };
+            let addr = if self.is_ipv6 { as_ipv6(alias) } else { alias };
             let len = datagram.len();
             bufs[filled][..len].copy_from_slice(&datagram);
             meta[filled] = RecvMeta { addr, len, stride: len, ..RecvMeta::default() };

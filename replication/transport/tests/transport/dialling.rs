@@ -1,5 +1,6 @@
 //! Tests how a peer is found: at one of several targets, behind a NAT, over TCP and through a proxy.
 
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,15 +8,16 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use transport::identity::{KeySet, Plane};
 use transport::quic::{ConnectFailure, Proxy, QuicConfig, QuicTransport, Target, Via};
 use transport::{Class, Frame, Lane, NodeId, Transport};
 
-use crate::support::{Actor, ECHO, HANG, body, ids, localhost, within};
+use crate::support::{Actor, ECHO, HANG, body, ids, localhost, until, within};
 
 const SITE: NodeId = NodeId(1);
 const HOST: NodeId = NodeId(2);
+const KNOCK_BYTES: usize = 22;
 
 /// A host that never dials, and a site that does.
 struct Pair {
@@ -53,18 +55,30 @@ impl Pair {
         within("a connection", self.site.ready(&[HOST])).await;
     }
 
+    /// Runs `test` with the address of a NAT in front of the host, which forwards the datagrams that it `passes`.
+    async fn behind_nat<T>(&self, passes: impl Fn(&[u8]) -> bool, test: impl AsyncFnOnce(Target) -> T) -> T {
+        let outer = UdpSocket::bind(localhost()).await.unwrap();
+        let inner = UdpSocket::bind(localhost()).await.unwrap();
+        outer.connect(self.site.local_addr()).await.unwrap();
+        inner.connect(self.host.local_addr()).await.unwrap();
+        let forward = async |from: &UdpSocket, to: &UdpSocket| {
+            let mut datagram = [0; 1500];
+            while let Ok(bytes) = from.recv(&mut datagram).await {
+                if passes(&datagram[..bytes]) {
+                    to.send(&datagram[..bytes]).await.unwrap();
+                }
+            }
+        };
+
+        tokio::select! {
+            output = test(outer.local_addr().unwrap().into()) => output,
+            _ = async { tokio::join!(forward(&outer, &inner), forward(&inner, &outer)) } => panic!("the NAT has failed"),
+        }
+    }
+
     fn over_tcp(&self, proxy: Option<Proxy>) -> Target {
         Target { via: Via::Tcp(proxy), ..self.tcp_address.into() }
     }
-}
-
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let waiting = async {
-        while !holds() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    within(what, waiting).await;
 }
 
 /// Starts a proxy that serves one connection at a time, and demands the credentials `Basic open`.
@@ -176,24 +190,53 @@ async fn idle_tunnels_are_limited_in_number_and_keep_no_peer_at_their_address_ou
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_answers_is_not_taken_for_dead_when_its_nat_rejects_a_probe() {
     let pair = Pair::new().await;
-    let outer = UdpSocket::bind(localhost()).await.unwrap();
-    let inner = UdpSocket::bind(localhost()).await.unwrap();
-    outer.connect(pair.site.local_addr()).await.unwrap();
-    inner.connect(pair.host.local_addr()).await.unwrap();
-    let forward = async |from: &UdpSocket, to: &UdpSocket| {
-        let mut datagram = [0; 1500];
-        while let Ok(bytes) = from.recv(&mut datagram).await {
-            to.send(&datagram[..bytes]).await.unwrap();
-        }
-    };
-
-    let waiting = async {
-        pair.connect(&[outer.local_addr().unwrap().into()]).await;
+    let wait = async |nat| {
+        pair.connect(&[nat]).await;
         let request = pair.site.request(HOST, Class::LearningControl, Frame::new(HANG, ""));
         timeout(Duration::from_secs(2), request).await
     };
-    tokio::select! {
-        ended = waiting => assert!(ended.is_err(), "{ended:?}"),
-        _ = async { tokio::join!(forward(&outer, &inner), forward(&inner, &outer)) } => panic!("the NAT has failed"),
-    }
+    let ended = pair.behind_nat(|_| true, wait).await;
+    assert!(ended.is_err(), "{ended:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_silent_peer_is_redialled_with_few_bytes_and_found_when_it_returns() {
+    let pair = Pair::new().await;
+    let is_up = Cell::new(false);
+    let redial_bytes = RefCell::new(Vec::new());
+    let passes = |datagram: &[u8]| {
+        if !pair.site.failures(HOST).is_empty() {
+            redial_bytes.borrow_mut().push(datagram.len());
+        }
+        is_up.get()
+    };
+
+    let outage = async |nat| {
+        pair.dial(&[nat]);
+        until("four more datagrams", || redial_bytes.borrow().len() >= 4).await;
+        // The first one may still be of the attempt that has failed.
+        let bytes: usize = redial_bytes.borrow()[1..4].iter().sum();
+        assert!(bytes < 100, "{redial_bytes:?}");
+
+        is_up.set(true);
+        within("a connection", pair.site.ready(&[HOST])).await;
+        let knocks = redial_bytes.borrow().iter().filter(|bytes| **bytes == KNOCK_BYTES).count();
+        assert!(knocks < 10, "no knock was answered");
+    };
+    pair.behind_nat(passes, outage).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_is_found_again_behind_a_firewall_that_drops_knocks() {
+    let pair = Pair::new().await;
+    let is_up = Cell::new(false);
+    let passes = |datagram: &[u8]| is_up.get() && datagram.len() > KNOCK_BYTES;
+
+    let outage = async |nat| {
+        pair.dial(&[nat]);
+        until("a failure", || !pair.site.failures(HOST).is_empty()).await;
+        is_up.set(true);
+        within("a connection", pair.site.ready(&[HOST])).await;
+    };
+    pair.behind_nat(passes, outage).await;
 }

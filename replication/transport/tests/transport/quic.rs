@@ -20,7 +20,7 @@ use transport::{Class, Frame, Lane, NodeId, Transport, TransportError};
 
 use crate::support::{
     Actor, ECHO, HANG, IDLE, MAX_BODY_BYTES, MEASURE, Mesh, NO_PEER, QuicNetwork, body, close_all, ids,
-    localhost, quic_config, within,
+    localhost, quic_config, until, within,
 };
 
 pub(crate) async fn refused(refusals: &mut watch::Receiver<Refusals>, words: &str) {
@@ -355,13 +355,16 @@ async fn a_node_learns_the_version_of_the_peer_that_refuses_it() {
 
     let expected = ConnectFailure::Version { ours: frame::VERSION, theirs: 99 };
     let refusing = async {
-        while transport.failure(NodeId(1)).as_ref() != Some(&expected) {
+        loop {
             let connection = later.accept().await.unwrap().await.unwrap();
             let _greeting = connection.accept_bi().await.unwrap();
             connection.close(OTHER_VERSION, b"99");
         }
     };
-    within("both versions", refusing).await;
+    tokio::select! {
+        () = until("both versions", || transport.failure(NodeId(1)).as_ref() == Some(&expected)) => {}
+        never = refusing => never,
+    }
     transport.close().await;
 }
 

@@ -45,6 +45,15 @@ pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T 
     }
 }
 
+pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
+    let waiting = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    within(what, waiting).await;
+}
+
 /// The test handler. A request's tag (such as `ECHO` or `HANG`) selects how it responds. It also counts the
 /// `HANG` requests that are in progress.
 #[derive(Debug, Default)]
