@@ -90,20 +90,20 @@ fn encode_copies(first: u64, pages: &[Page]) -> Vec<u8> {
 }
 
 /// Returns `None` unless `copy` is a valid copy of the page `number`.
-fn decode_copy(number: u64, copy: &[u8]) -> Option<Page> {
+fn decode_copy(number: u64, copy: &[u8]) -> Option<Box<Page>> {
     let (length, rest) = copy.split_first_chunk()?;
     let (checksum, rest) = rest.split_first_chunk()?;
     let stored = rest.strip_prefix(&number.to_le_bytes())?.get(..u32::from_le_bytes(*length) as usize)?;
 
-    let mut page = ZEROS;
+    let mut page = Box::new([0; PAGE_BYTES]);
     page[..stored.len()].copy_from_slice(stored);
     invert(&mut page[..stored.len()]);
-    (crc32fast::hash(&page) == u32::from_le_bytes(*checksum)).then_some(page)
+    (crc32fast::hash(&*page) == u32::from_le_bytes(*checksum)).then_some(page)
 }
 
 /// The content of a page, and which of its two places have it.
 struct Found {
-    content: Page,
+    content: Box<Page>,
     is_page_intact: bool,
     is_copy_intact: bool,
     is_copy_readable: bool,
@@ -155,9 +155,10 @@ impl Mirror {
         self.checksums.lock()
     }
 
-    fn read_array<const BYTES: usize>(&self, offset: u64) -> io::Result<[u8; BYTES]> {
-        let mut bytes = [0; BYTES];
-        self.file.read(offset, &mut bytes)?;
+    /// The bytes are boxed, because every move of an array copies it.
+    fn read_array<const BYTES: usize>(&self, offset: u64) -> io::Result<Box<[u8; BYTES]>> {
+        let mut bytes = Box::new([0; BYTES]);
+        self.file.read(offset, &mut *bytes)?;
         Ok(bytes)
     }
 
@@ -166,11 +167,11 @@ impl Mirror {
         let page = self.read_array::<PAGE_BYTES>(page_offset(number));
         let encoded = self.read_array::<COPY_BYTES>(copy_offset(number)).ok();
         let was_never_copied = encoded.as_ref().is_some_and(|copy| copy.starts_with(&ZEROS[..HEADER_BYTES]));
-        let copy = encoded.as_ref().and_then(|copy| decode_copy(number, copy));
+        let copy = encoded.as_deref().and_then(|copy| decode_copy(number, copy));
 
         let expected = self.checksums().get(&number).copied();
         let is_expected = |page: &&Page| expected.is_none_or(|checksum| crc32fast::hash(*page) == checksum);
-        let mut candidates = [copy.as_ref(), page.as_ref().ok(), was_never_copied.then_some(&ZEROS)];
+        let mut candidates = [copy.as_deref(), page.as_deref().ok(), was_never_copied.then_some(&ZEROS)];
         if matches!(candidates, [Some(copy), Some(page), _] if copy != page) {
             self.has_conflict.store(true, Ordering::Relaxed);
             if self.prefer == Prefer::Page {
@@ -187,11 +188,11 @@ impl Mirror {
 
         self.checksums().entry(number).or_insert_with(|| crc32fast::hash(content));
         Ok(Found {
-            content: *content,
+            content: Box::new(*content),
             is_copy_readable: encoded.is_some(),
             was_never_copied,
-            is_page_intact: page.as_ref().is_ok_and(|page| page == content),
-            is_copy_intact: copy.as_ref() == Some(content) || (was_never_copied && *content == ZEROS),
+            is_page_intact: page.as_deref().is_ok_and(|page| page == content),
+            is_copy_intact: copy.as_deref() == Some(content) || (was_never_copied && *content == ZEROS),
         })
     }
 
@@ -276,7 +277,7 @@ impl Mirror {
         }
         let mut pages = Vec::with_capacity((numbers.end - numbers.start) as usize);
         for number in numbers {
-            pages.push(self.find(number)?.content);
+            pages.push(*self.find(number)?.content);
         }
         Ok(pages)
     }
@@ -302,7 +303,7 @@ impl StorageBackend for Mirror {
 
         // Shortening a group removes only copies, so its old pages must be erased when it grows again.
         for number in before..after.min(before.next_multiple_of(GROUP_PAGES)) {
-            if !self.read_array(page_offset(number)).is_ok_and(|page: Page| page == ZEROS) {
+            if !self.read_array(page_offset(number)).is_ok_and(|page| *page == ZEROS) {
                 self.file.write(page_offset(number), &ZEROS)?;
             }
         }
