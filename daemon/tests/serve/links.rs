@@ -34,13 +34,14 @@ fn changing_round_trips_cost_neither_a_write_nor_the_leader() {
     }
 }
 
+/// The default election timeout covers the shorter round trip even without growing.
 #[test]
 fn distant_hosts_start_transfer_leadership_and_fail_over() {
-    for store in STORES {
+    for (store, round_trip_ms) in STORES.into_iter().flat_map(|store| [(store, 800), (store, 2000)]) {
         simulate(1, async {
-            println!("with {store}");
+            println!("with {store} and {round_trip_ms} ms");
             let cluster = Cluster::new(store, 3, 1);
-            cluster.set_link(800, None);
+            cluster.set_link(round_trip_ms, None);
             cluster.start_all();
             let follower = cluster.others(cluster.put(1).await.epoch.node)[0];
             cluster.ready(follower).await.lead().await.unwrap();
