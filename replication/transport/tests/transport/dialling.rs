@@ -213,9 +213,9 @@ async fn a_silent_peer_is_redialled_with_few_bytes_and_found_when_it_returns() {
 
     let outage = async |nat| {
         pair.dial(&[nat]);
-        until("four more datagrams", || redial_bytes.borrow().len() >= 4).await;
-        // The first one may still be of the attempt that has failed.
-        let bytes: usize = redial_bytes.borrow()[1..4].iter().sum();
+        until("five more datagrams", || redial_bytes.borrow().len() >= 5).await;
+        // Each lane ends its first attempt with a full packet.
+        let bytes: usize = redial_bytes.borrow()[2..5].iter().sum();
         assert!(bytes < 100, "{redial_bytes:?}");
 
         is_up.set(true);
