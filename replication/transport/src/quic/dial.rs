@@ -14,11 +14,11 @@ use quinn::{Connection, Endpoint};
 use support::NodeId;
 use tokio::time::{Instant, sleep};
 
+use super::Shared;
 use super::failure::Failure;
 use super::probe::port_is_closed;
 use super::target::{ConnectFailure, Target, Via, canonical, is_alias};
 use super::tcp::{self, STAGGER};
-use super::{Shared, knock};
 use crate::Lane;
 use crate::identity::server_name;
 
@@ -90,7 +90,7 @@ pub(super) struct Attempt<'a> {
     pub(super) peer: NodeId,
     pub(super) lane: Lane,
     targets: Vec<Target>,
-    /// Whether a handshake over UDP begins only after a [`knock`] was answered.
+    /// Whether a handshake over UDP begins only after a [knock](super::knock) was answered.
     knocks: bool,
     /// For each target. `None` if it only repeats the address of another.
     failures: Mutex<Vec<Option<Failure>>>,
@@ -204,10 +204,9 @@ impl<'a> Attempt<'a> {
         };
         let dial = async {
             if self.knocks {
-                let timers = &self.shared.handshakes;
-                timers
-                    .first_reply(knock::until_answered(&self.shared.socket, address, timers.initial_rtt()))
-                    .await?;
+                let Shared { handshakes, socket, .. } = self.shared;
+                let answer = socket.listeners.knock(&**socket, address, handshakes.initial_rtt());
+                handshakes.first_reply(answer).await?;
             }
             self.handshake(target, address).await
         };

@@ -8,12 +8,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::AsyncUdpSocket as _;
+use quinn::AsyncUdpSocket;
 use quinn::udp::{RecvMeta, Transmit};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::release::Releasable;
 use super::target::{as_ipv6, canonical};
 
 /// Its first byte is that of a short header. The reset is one byte shorter, and so gets no answer itself.
@@ -41,21 +40,21 @@ impl Listeners {
         // Dropping a sender wakes its receiver.
         self.0.lock().retain(|(address, _)| !is_heard(*address));
     }
-}
 
-/// Knocks at `address`, with doubling pauses, until any datagram comes from there.
-pub(super) async fn until_answered(socket: &Releasable, address: SocketAddr, rtt: Duration) {
-    let is_ipv6 = socket.local_addr().is_ok_and(|own| own.is_ipv6());
-    let destination = if is_ipv6 { as_ipv6(address) } else { address };
-    let knock = Transmit { destination, ecn: None, contents: &KNOCK, segment_size: None, src_ip: None };
-    let mut answer = socket.listeners.add(address);
-    let mut pause = rtt * FIRST_PAUSE_ROUND_TRIPS;
-    loop {
-        // A knock that cannot be sent is like a lost one.
-        let _ = socket.try_send(&knock);
-        if timeout(pause, &mut answer).await.is_ok() {
-            return;
+    /// Knocks at `address`, with doubling pauses, until any datagram comes from there.
+    pub(super) async fn knock(&self, socket: &dyn AsyncUdpSocket, address: SocketAddr, rtt: Duration) {
+        let is_ipv6 = socket.local_addr().is_ok_and(|own| own.is_ipv6());
+        let destination = if is_ipv6 { as_ipv6(address) } else { address };
+        let knock = Transmit { destination, ecn: None, contents: &KNOCK, segment_size: None, src_ip: None };
+        let mut answer = self.add(address);
+        let mut pause = rtt * FIRST_PAUSE_ROUND_TRIPS;
+        loop {
+            // A knock that cannot be sent is like a lost one.
+            let _ = socket.try_send(&knock);
+            if timeout(pause, &mut answer).await.is_ok() {
+                return;
+            }
+            pause *= 2;
         }
-        pause *= 2;
     }
 }
