@@ -14,11 +14,9 @@ pub(super) const SHORT_REST: Duration = Duration::from_millis(100);
 pub(super) const REST: Duration = Duration::from_secs(1);
 /// No longer rest is required, unless the interval of saves is longer.
 const MAX_REST: Duration = Duration::from_secs(60);
-/// A program's start counts as a pause of at least this length.
+/// A program's start may take far longer than its later pauses. It counts as a pause within these limits.
 const MIN_START: Duration = Duration::from_millis(1334);
-/// A start, or a wait for clients, may take far longer than the usual pauses. So a pause without precedent counts for at
-/// most this long, or the interval of saves.
-const MAX_UNPRECEDENTED: Duration = Duration::from_secs(10);
+const MAX_START: Duration = Duration::from_secs(10);
 const SHORT_MEMORY: Duration = Duration::from_secs(5);
 const LONG_MEMORY: Duration = Duration::from_secs(20);
 const MAX_PAUSES: usize = 256;
@@ -35,8 +33,6 @@ pub(super) enum Aging {
 #[derive(Debug, Clone, Copy)]
 struct Pause {
     length: Duration,
-    /// How long a pause it makes us expect.
-    expected: Duration,
     /// The value of [`Pauses::age`] at which it stops being expected.
     expires: Duration,
     begun_at: Instant,
@@ -113,27 +109,20 @@ impl Pauses {
         };
         self.age += aged;
 
-        let precedent = self.seen().map(|pause| pause.length).max().unwrap_or_default();
-        let expected = length.min(precedent.max(MAX_UNPRECEDENTED).max(self.every));
         if self.start.is_none() {
-            let expected = expected.max(MIN_START);
-            let expires = self.age + expected.max(SHORT_MEMORY);
-            self.start = Some(Pause { length, expected, expires, begun_at });
+            let length = length.clamp(MIN_START, MAX_START.max(self.every));
+            self.start = Some(Pause { length, expires: self.age + length.max(SHORT_MEMORY), begun_at });
         } else if length >= SHORT_REST {
-            let memory = min_memory.max(2 * expected.min(self.max_rest()));
-            self.past.push_back(Pause { length, expected, expires: self.age + memory, begun_at });
+            let memory = min_memory.max(2 * length.min(self.max_rest()));
+            self.past.push_back(Pause { length, expires: self.age + memory, begun_at });
             self.past.drain(..self.past.len().saturating_sub(MAX_PAUSES));
         }
     }
 
-    fn seen(&self) -> impl Iterator<Item = &Pause> {
-        self.start.iter().chain(&self.past)
-    }
-
     /// Returns how long the files must have rested for the present pause to count as one of the longest.
     pub(super) fn required_rest(&self) -> Duration {
-        let recent = self.seen().filter(|pause| pause.expires > self.age);
-        let long = nearly(recent.map(|pause| pause.expected).max().unwrap_or_default());
+        let expected = self.start.iter().chain(&self.past).filter(|pause| pause.expires > self.age);
+        let long = nearly(expected.map(|pause| pause.length).max().unwrap_or_default());
         let limit = long.min(self.max_rest());
 
         // Between two long pauses lies a whole checkpoint, which has shown how long the short ones are.

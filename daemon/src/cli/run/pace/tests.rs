@@ -223,31 +223,6 @@ fn one_long_pause_delays_the_saves_only_for_a_while() {
     assert!(run.saves.iter().any(|(at, _)| (resumed + 100..resumed + 1500).contains(at)));
 }
 
-/// Returns the looks of a program that writes one file after each of its `pauses`, and then rests.
-fn writes_after(pauses: &[usize]) -> Vec<Look> {
-    let mut looks = Vec::new();
-    for (pause, writes) in pauses.iter().chain(&[100]).zip(0..) {
-        looks.extend(vec![Look { changes: Vec::new(), epoch: Some(writes) }; *pause]);
-        looks.push(Look { changes: vec![change("model", ChangeKind::Written, LARGE)], epoch: None });
-    }
-    looks
-}
-
-fn saved_writes(pauses: &[usize]) -> Vec<u32> {
-    Run::of(&writes_after(pauses), 20, 1).saves.into_iter().filter_map(|(_, writes)| writes).collect()
-}
-
-#[test]
-fn a_servers_wait_for_its_clients_does_not_hide_the_pauses_between_its_rounds() {
-    assert_eq!(saved_writes(&[30, 200, 100, 100, 100]), [1, 2, 3, 4, 5]);
-}
-
-#[test]
-fn a_long_pause_that_recurs_protects_a_checkpoint_with_a_long_pause_inside() {
-    let saved = saved_writes(&[600, 100, 600, 100, 600, 100, 600]);
-    assert!(saved.ends_with(&[2, 4, 6]), "{saved:?}");
-}
-
 #[test]
 fn a_file_that_changes_seldom_but_during_every_read_becomes_restless() {
     let mut looks = vec![Look::default(); 600];
