@@ -4,6 +4,7 @@
 pub(crate) const SHIPPED: &[(&str, &str)] = &[
     ("smoke", include_str!("../../experiments/smoke.toml")),
     ("winners", include_str!("../../experiments/winners.toml")),
+    ("winners-real", include_str!("../../experiments/winners-real.toml")),
     ("failover", include_str!("../../experiments/failover.toml")),
     ("overturn", include_str!("../../experiments/overturn.toml")),
     ("uncoordinated", include_str!("../../experiments/uncoordinated.toml")),
