@@ -274,6 +274,7 @@ fn an_impossible_comparison_starts_nothing() {
         ("compare --vary delay_ms=5,far", "delay_ms=far"),
         ("compare --vary delay-ms=1,5", "did you mean delay_ms?"),
         ("compare --vary delay_ms=1ms,5ms", "1ms: cannot read \"delay_ms=1ms\"; give each key a number"),
+        ("compare --link wifi-pi3,rate_mbit_per_s=9", "cannot read \"wifi-pi3\"; give either one profile"),
         ("compare --vary loss=0.1,2", "loss=2: loss 2 is outside"),
         ("compare --vary seed=1,2", "use --seed"),
         ("compare --vary backend=raft,gossip", "backends are compared anyway"),

@@ -401,7 +401,11 @@ fn parse_settings(text: &str) -> Result<Link, Usage> {
             _ => setting.to_owned(),
         };
         if line.parse::<toml::Table>().is_err() {
-            let remedy = "give each key a number without a unit, or true or false, as in delay_ms=5";
+            let remedy = if setting.contains('=') {
+                "give each key a number without a unit, or true or false, as in delay_ms=5"
+            } else {
+                "give either one profile, or only keys with values, as in rate_mbit_per_s=9,shared_air=true"
+            };
             return Err(refuse(&format!("cannot read {}", input::quoted(setting)), remedy));
         }
         lines.push(line);
