@@ -171,21 +171,29 @@ impl<'a> Difference<'a> {
     /// Says where the difference is, unless that is wherever its stores run.
     fn place(&self, sweeps: &[Sweep]) -> String {
         let has_all = |it: &&Comparison| self.stores.iter().all(|(store, _)| it.cell(store).is_some());
-        let is_everywhere_in = |index: usize| {
+        let covers = |index: usize, prefix: &str| {
             let places = self.places.get(&index).map_or(&[][..], Vec::as_slice);
-            sweeps[index]
-                .comparisons
-                .iter()
-                .filter(has_all)
-                .all(|it| places.contains(&it.point.name.as_str()))
+            let points = sweeps[index].comparisons.iter().filter(has_all).map(|it| it.point.name.as_str());
+            points.filter(|point| point.starts_with(prefix)).all(|point| places.contains(&point))
         };
-        if (0..sweeps.len()).all(is_everywhere_in) {
+        if (0..sweeps.len()).all(|index| covers(index, "")) {
             return String::new();
         }
 
-        let names = self.places.iter().map(|(index, points)| match &sweeps[*index].setting.name {
-            name if is_everywhere_in(*index) => name.clone(),
-            name => format!("{name}: {}", points.join(" and ")),
+        let names = self.places.iter().map(|(&index, points)| {
+            let setting = &sweeps[index].setting.name;
+            if covers(index, "") {
+                return setting.clone();
+            }
+
+            // A point's name lists its values, so the first one may stand for many points.
+            let mut groups = Vec::new();
+            for &point in points {
+                let first = point.split_once(", ").map(|(first, _)| first);
+                let group = first.filter(|first| covers(index, &format!("{first}, ")));
+                push_new(&mut groups, group.unwrap_or(point));
+            }
+            format!("{setting}: {}", groups.join(" and "))
         });
         format!(" (in {})", Vec::from_iter(names).join("; "))
     }

@@ -34,9 +34,11 @@ impl<'a> Variants<'a> {
 
 /// Returns a text such as `20 nodes` or `delay_ms 5`.
 fn in_words(option: &str, value: &str) -> String {
-    match option {
-        "nodes" => format!("{value} nodes"),
-        "rate_mbit_per_s" => format!("{value} Mbit/s"),
+    match (option, value.parse::<f64>()) {
+        ("nodes", _) => format!("{value} nodes"),
+        ("rate_mbit_per_s", _) => format!("{value} Mbit/s"),
+        // The narrower type hides the product's rounding error.
+        ("fraction-train", Ok(share)) => format!("{} % train", (100.0 * share) as f32),
         _ => format!("{option} {value}"),
     }
 }

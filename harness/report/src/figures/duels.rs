@@ -1,7 +1,7 @@
 //! Maps of duels: each field has the ratio of two stores' costs, in the colour of the winner.
 
 use maud::{Markup, html};
-use schema::experiment::Metric;
+use schema::experiment::{Metric, Point};
 
 use super::format_count;
 use crate::axis::Axis;
@@ -95,10 +95,7 @@ pub(crate) fn variants<'a>(
     for (index, (setting, rows)) in groups.iter().enumerate() {
         if index == 0 || setting.points != groups[index - 1].0.points {
             y += 2.2 * LINE;
-            for panel in 0..metrics.len() {
-                let names = setting.points.iter().enumerate();
-                parts.extend(names.map(|(column, it)| heading(&it.name, area(panel, column, y), "small")));
-            }
+            parts.extend((0..metrics.len()).map(|panel| point_names(&setting.points, area(panel, 0, y))));
         }
         y += ROW;
         parts.push(text(0.0, y - 6.0, "start", "strong", &setting.name));
@@ -116,6 +113,24 @@ pub(crate) fn variants<'a>(
     let title =
         format!("Does the verdict on {} and {} survive a change?", opponents.rival, opponents.reference);
     Some(map.figure(id, title, html! { @for part in parts { (part) } }, y))
+}
+
+/// Writes the names of `points` above columns like the `first`. These are narrow, so neighbours share an equal last word.
+fn point_names(points: &[Point], first: Area) -> Markup {
+    let middle = |column: usize| first.x + first.w * (column as f64 + 0.5);
+    let words = points.iter().map(|point| point.name.rsplit_once(' ').unwrap_or(("", &point.name)));
+    let names = Vec::from_iter(words.enumerate());
+
+    html! {
+        @for (column, (upper, _)) in &names {
+            (text(middle(*column), first.y - 20.0, "middle", "small", upper))
+        }
+        @for neighbours in names.chunk_by(|(_, (_, left)), (_, (_, right))| left == right) {
+            @let (column, (_, lower)) = neighbours[0];
+            @let x = middle(column).midpoint(middle(column + neighbours.len() - 1));
+            (text(x, first.y - 6.0, "middle", "small", lower))
+        }
+    }
 }
 
 /// What both kinds of map have in common.
