@@ -94,6 +94,7 @@ fn negligible_traffic_names_no_winner_with_any_seed() {
         let compared = Compared::run(dir.path(), &format!("raft gossip {job}"));
         compared.assert_says("raft 1 10/10");
         compared.assert_says("gossip 1 10/10");
+        compared.assert_says("busiest node");
     }
 }
 

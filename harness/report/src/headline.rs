@@ -34,6 +34,9 @@ pub(crate) fn blocks(experiment: &Experiment, sweeps: &[Sweep]) -> Option<Vec<Bl
         blocks.extend(losses(experiment, sweeps));
     } else {
         blocks.push(Block::Table(table(experiment, headline, sweeps)));
+        let has_job_time = headline.columns.iter().any(|column| column.metric == Metric::JobTime);
+        let meaning = describe(Metric::JobTime).meaning;
+        blocks.extend(has_job_time.then(|| Block::Note(format!("The job time is {meaning}."))));
     }
     blocks.extend(definition.caveats.iter().cloned().map(Block::Note));
     Some(blocks)

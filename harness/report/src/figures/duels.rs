@@ -150,7 +150,7 @@ impl<'a> Map<'a, '_> {
         let keys = [
             (Key::Box(self.fill(rival)), format!("{rival} wins (below 1)")),
             (Key::Box(self.fill(reference)), format!("{reference} wins (above 1)")),
-            (Key::Box("f-even".into()), "no clear winner".into()),
+            (Key::Box("f-even".into()), "tie, or too few seeds to tell".into()),
         ];
         legend(&keys, 0.0)
     }
@@ -182,6 +182,9 @@ impl<'a> Map<'a, '_> {
 
         let seeds = format_count(duels.iter().map(|(duel, _)| duel.rival.trials.len()), "seed");
         let mut how = format!("{} Each field has {seeds}.", self.opponents.rule());
+        if self.metrics.contains(&Metric::JobTime) {
+            how += " The job time leaves out an interrupted round.";
+        }
         if self.metrics.contains(&Metric::BusiestNode) {
             how += " The busiest node counts only what the store sends.";
         }

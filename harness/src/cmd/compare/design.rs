@@ -24,7 +24,8 @@ use crate::experiment::schedule::Schedule;
 const REAL_REPETITIONS: u64 = 6;
 const SIMULATED_REPETITIONS: u64 = 10;
 /// What the second table shows, as far as it was measured.
-const FURTHER_METRICS: [Metric; 6] = [
+const FURTHER_METRICS: [Metric; 7] = [
+    Metric::BusiestNode,
     Metric::Accuracy,
     Metric::ReachedTarget,
     Metric::TimeToTarget,
