@@ -79,7 +79,8 @@ pub(crate) fn of_variants(sweeps: &[&Sweep], opponents: Opponents, metrics: &[Me
 /// Counts the verdicts at the drawn points of `sweep`, and says where each store's wins gather.
 pub(crate) fn of_draws<'a>(sweep: &'a Sweep<'a>, opponents: Opponents<'a>, metrics: &[Metric]) -> Vec<Block> {
     let Opponents { rival, reference } = opponents;
-    let duels = Vec::from_iter(sweep.comparisons.iter().filter_map(|it| opponents.at(it)));
+    let all = sweep.comparisons.iter().filter_map(|it| opponents.at(it));
+    let (unconfirmed, duels): (Vec<Duel>, Vec<Duel>) = all.partition(|duel| duel.comparison.is_unconfirmed);
     let title = format!("In how many of {} drawn settings does {rival} beat {reference}?", duels.len());
     let head = ["", &format!("{rival} wins"), &format!("{reference} wins"), "tie", "undecided", "ratios"];
 
@@ -102,7 +103,10 @@ pub(crate) fn of_draws<'a>(sweep: &'a Sweep<'a>, opponents: Opponents<'a>, metri
             finished(store).map(|cell| cell.finished()).sum::<usize>()
         )
     });
-    let note = format!("{} {} {}", sweep.setting.about, finished.join(" "), opponents.rule());
+    let mut note = format!("{} {} {}", sweep.setting.about, finished.join(" "), opponents.rule());
+    if !unconfirmed.is_empty() {
+        note += &format!(" The table leaves out the unconfirmed settings (†): {}.", unconfirmed.len());
+    }
 
     let mut blocks = vec![Block::Table(table), Block::Note(note.trim_start().into())];
     blocks.extend((!gatherings.is_empty()).then_some(Block::List(gatherings)));

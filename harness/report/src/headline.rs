@@ -3,7 +3,7 @@
 use schema::experiment::{Column, Headline, Metric, Number, PLACEHOLDER, Question, Store};
 
 use crate::block::{Block, Table};
-use crate::comparison::{Cell, Comparison, Sweep};
+use crate::comparison::{Cell, Comparison, MISS_MARK, Sweep};
 use crate::duel::Opponents;
 use crate::metric::{MAIN_METRICS, counts_jobs, describe, show_change};
 use crate::study::Experiment;
@@ -96,15 +96,20 @@ fn flips<'a>(experiment: &Experiment, sweeps: &[&'a Sweep<'a>]) -> Vec<Block> {
     blocks
 }
 
-/// Finds the point with the label `at`, unless no conclusion may rest on it.
+/// Finds the point with the label `at`.
 fn point<'a>(at: &str, sweeps: &'a [Sweep<'a>]) -> Option<&'a Comparison<'a>> {
     let in_sweep =
         |sweep: &'a Sweep| sweep.comparisons.iter().find(|it| sweep.setting.label(&it.point) == at);
-    sweeps.iter().find_map(in_sweep).filter(|comparison| !comparison.is_unconfirmed)
+    sweeps.iter().find_map(in_sweep)
 }
 
 /// Returns the question with its answer.
 fn answer(question: &Question, sweeps: &[Sweep]) -> (String, String) {
+    let mut points = question.numbers.iter().filter_map(|number| point(&number.at, sweeps));
+    if points.any(|point| point.is_unconfirmed) {
+        return (question.ask.clone(), format!("No conclusion{MISS_MARK}"));
+    }
+
     let fill = |text: String, it| Some(text.replacen(PLACEHOLDER, &number(it, sweeps)?, 1));
     let answer = question.numbers.iter().try_fold(question.answer.clone(), fill);
     (question.ask.clone(), answer.unwrap_or_else(|| "These results do not say.".into()))
@@ -132,8 +137,8 @@ fn table(experiment: &Experiment, headline: &Headline, sweeps: &[Sweep]) -> Tabl
     for store in experiment.definition.stores.iter().filter(is_shown) {
         let mut row = vec![store.name.clone()];
         for Column { at, metric, .. } in columns {
-            let cell = point(at, sweeps).and_then(|point| point.cell(&store.name));
-            row.push(cell.map_or_else(|| "-".into(), |cell| cell.show(*metric)));
+            let show = |point: &Comparison| Some(point.cell(&store.name)?.show(*metric) + point.mark());
+            row.push(point(at, sweeps).and_then(show).unwrap_or_else(|| "-".into()));
         }
 
         let cells = || cells_of(store, sweeps);

@@ -23,12 +23,8 @@ impl<'a> Curve<'a> {
         let mut curves = Vec::new();
         for &sweep in sweeps {
             for store in sweep.stores() {
-                let confirmed = sweep.comparisons.iter().filter(|it| !it.is_unconfirmed);
-                curves.push(Self {
-                    store,
-                    sweep,
-                    cells: confirmed.filter_map(|it| it.cell(store)).collect(),
-                });
+                let cells = sweep.comparisons.iter().filter_map(|it| it.cell(store)).collect();
+                curves.push(Self { store, sweep, cells });
             }
         }
         curves.retain(|curve| curve.points(Metric::IdleBytes).len() > 1);

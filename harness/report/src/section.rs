@@ -48,6 +48,7 @@ impl Section {
             headline.map(|blocks| blocks.into_iter().chain(differences::summary(&sweeps)).collect());
         match headline.or_else(|| pictures(experiment, &sweeps, reference)) {
             Some(headline) => {
+                summary.extend(unconfirmed(&sweeps));
                 summary.extend(headline);
                 details.extend(overview(experiment));
             }

@@ -609,6 +609,7 @@ fn no_conclusion_rests_on_a_link_that_missed_or_was_not_checked() {
         assert_eq!(section::overview(map).iter().any(is_ranked), is_confirmed);
         let headline = markdown::blocks(&headline::blocks(map, &Sweep::all(map)).unwrap(), "");
         assert_eq!(headline.contains("Traffic changes"), is_confirmed);
+        assert_ne!(headline.contains("No conclusion †"), is_confirmed);
         assert_ne!(overview(map).contains("Nodes: 5 †"), is_confirmed);
     }
 }

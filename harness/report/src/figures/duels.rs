@@ -150,7 +150,7 @@ impl<'a> Map<'a, '_> {
         let keys = [
             (Key::Box(self.fill(rival)), format!("{rival} wins (below 1)")),
             (Key::Box(self.fill(reference)), format!("{reference} wins (above 1)")),
-            (Key::Box("f-even".into()), "tie, or too few seeds to tell".into()),
+            (Key::Box("f-even".into()), "tie or undecided".into()),
         ];
         legend(&keys, 0.0)
     }
@@ -192,7 +192,7 @@ impl<'a> Map<'a, '_> {
             how += &format!(" At a `{FLAW_MARK}`, a job failed or lost a checkpoint.");
         }
         if duels.iter().any(|(duel, _)| duel.comparison.is_unconfirmed) {
-            how += " At a †, real processes do not confirm the simulator.";
+            how += " At a †, real processes do not confirm the simulator, and no store wins.";
         }
 
         let points = duels.iter().flat_map(|(duel, setting)| duel.data(self.metrics, setting)).collect();

@@ -12,6 +12,7 @@ use crate::ranking::Ranking;
 const ROW: f64 = 20.0;
 /// What a second line of text adds to a row.
 const FURTHER_LINE: f64 = 14.0;
+const FRAME_INSET: f64 = 6.0;
 /// The height of the stores' names.
 const HEAD: f64 = 2.0 * LINE + 4.0;
 /// The opacity of the highest value, on which text is still legible.
@@ -94,9 +95,11 @@ fn field(cell: &Cell, metric: Metric, highest: f64, is_best: bool, area: Area) -
     };
     let hint =
         format!("{}; {} finish; {} lost", cell.show(metric), cell.show_finished(), cell.checkpoints_lost());
+    // At its edges, the frames of two neighbours would seem to frame the field between them.
+    let frame = Area { x: area.x + FRAME_INSET, w: area.w - 2.0 * FRAME_INSET, ..area };
     html! {
         g opacity=(n(DARKEST * intensity.sqrt())) { (bar(area, class, &hint)) }
-        @if is_best { (bar(area, "base none", &hint)) }
+        @if is_best { (bar(frame, "base none", &hint)) }
         @for (line, words) in words(cell, metric).iter().enumerate() {
             (text(area.x + area.w / 2.0, area.y + 13.0 + FURTHER_LINE * line as f64, "middle", "label", words))
         }
