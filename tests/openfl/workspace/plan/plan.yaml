@@ -1,7 +1,7 @@
 aggregator:
   defaults: plan/defaults/aggregator.yaml
   settings:
-    rounds_to_train: 24
+    rounds_to_train: 12
     # All that changes goes into the folder of `checkpoint-store run`.
     best_state_path: state/best.pbuf
     last_state_path: state/last.pbuf
