@@ -54,6 +54,10 @@ impl<'a> Curve<'a> {
 
 /// Returns the table of the prices at equal recovery times with its note, if any two curves overlap.
 pub(crate) fn table(curves: &[Curve]) -> Vec<Block> {
+    // Unlike the curves themselves, this table draws a conclusion.
+    let is_confirmed = |curve: &&Curve| !curve.sweep.comparisons.iter().any(|it| it.is_unconfirmed);
+    let curves = Vec::from_iter(curves.iter().filter(is_confirmed));
+
     let head = ["recovery time"].into_iter().chain(curves.iter().map(|curve| curve.store));
     let mut table = Table::new("Who pays less for the same recovery time?", head);
     for recovery_ns in RECOVERIES_NS {
