@@ -63,6 +63,10 @@ impl Transport for Intercepted {
         self.inner.round_trips()
     }
 
+    fn shortest_round_trip(&self) -> Option<Duration> {
+        self.inner.shortest_round_trip()
+    }
+
     fn progress(&self, peer: Option<NodeId>) -> u64 {
         self.inner.progress(peer)
     }

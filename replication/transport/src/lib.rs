@@ -90,6 +90,9 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// of peers.
     fn round_trips(&self) -> Vec<(NodeId, Duration)>;
 
+    /// Returns the round-trip time to the nearest connected peer, without any queue.
+    fn shortest_round_trip(&self) -> Option<Duration>;
+
     /// Returns a counter that changes while data moves on the bulk lane to or from `peer`, or any peer if
     /// that is `None`. Only changes are meaningful, not the value.
     fn progress(&self, peer: Option<NodeId>) -> u64;

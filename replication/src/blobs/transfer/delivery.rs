@@ -150,7 +150,12 @@ impl Transfers {
             // Near nodes first, so that a tree tends to enter each region once.
             _ => round_trips.sort_by_key(|(node, round_trip)| (round_trip.as_millis(), *node)),
         }
-        self.blobs.links().refresh(&round_trips, Instant::now());
+        let shares_medium = self.exchange == Exchange::Turns;
+        let medium_round_trip = if shares_medium { self.transport.shortest_round_trip() } else { None };
+
+        let mut links = self.blobs.links();
+        links.refresh(&round_trips, Instant::now());
+        links.medium_round_trip = medium_round_trip;
     }
 
     /// Pursues `goal` for a write of this node's epoch. Returns the replicas as soon as they are enough.

@@ -115,6 +115,8 @@ pub(crate) struct Links {
     last_place: u64,
     /// Whether receivers have raced for a piece from this node.
     pub(super) has_raced: bool,
+    /// The round-trip time of the medium without its queue, if all nodes share one.
+    pub(super) medium_round_trip: Option<Duration>,
 }
 
 impl Links {

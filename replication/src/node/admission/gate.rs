@@ -406,6 +406,10 @@ impl Transport for Gated {
         self.gate.transport.round_trips()
     }
 
+    fn shortest_round_trip(&self) -> Option<Duration> {
+        self.gate.transport.shortest_round_trip()
+    }
+
     fn progress(&self, peer: Option<NodeId>) -> u64 {
         let transport = &self.gate.transport;
         let excluded = self.gate.state().excluded.clone();

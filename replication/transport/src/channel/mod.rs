@@ -828,6 +828,12 @@ impl Transport for ChannelTransport {
         model.connected(self.endpoint.id).into_iter().map(trip).collect()
     }
 
+    fn shortest_round_trip(&self) -> Option<Duration> {
+        let model = self.net.model.lock();
+        let trip = |peer| model.propagation(self.endpoint.id, peer);
+        model.connected(self.endpoint.id).into_iter().map(trip).min()
+    }
+
     fn disconnect(&self, peer: NodeId) {
         self.net.change(Scope::Of(peer), |model| model.disconnect(Pair::new(self.endpoint.id, peer)));
     }

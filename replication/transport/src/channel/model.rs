@@ -428,9 +428,13 @@ impl Model {
         if let Some(direction) = self.directions.get(&(a, b)) {
             return self.driver.with(|packets| packets.round_trip(direction.link));
         }
+        self.propagation(a, b) + self.link.jitter
+    }
 
+    /// The round-trip time without queues and jitter.
+    pub(super) fn propagation(&self, a: NodeId, b: NodeId) -> Duration {
         let distance = self.routes.as_ref().map(|routes| routes.link(a, b).delay).unwrap_or_default();
-        self.delay(a, b) + self.delay(b, a) + distance * 2 + self.link.jitter
+        self.delay(a, b) + self.delay(b, a) + distance * 2
     }
 
     pub(super) fn direction(&mut self, from: NodeId, to: NodeId) -> Direction {

@@ -651,7 +651,11 @@ impl Transport for QuicTransport {
     }
 
     fn round_trips(&self) -> Vec<(NodeId, Duration)> {
-        self.shared.pool.round_trips()
+        self.shared.pool.round_trips(quinn::Connection::rtt)
+    }
+
+    fn shortest_round_trip(&self) -> Option<Duration> {
+        self.shared.pool.round_trips(quinn::Connection::min_rtt).into_iter().map(|(_, time)| time).min()
     }
 
     fn incarnation(&self, peer: NodeId) -> Option<u64> {

@@ -195,11 +195,16 @@ impl Pool {
         self.state.lock().links.get(&(peer, Lane::Control)).map(|link| link.requests.clone())
     }
 
-    /// Round-trip times of the live control connections.
-    pub(super) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+    /// Round-trip times of the live control connections, by one of quinn's `estimate`s.
+    pub(super) fn round_trips(
+        &self,
+        estimate: fn(&quinn::Connection) -> Duration,
+    ) -> Vec<(NodeId, Duration)> {
         let state = self.state.lock();
         let peers = state.links.keys().filter(|(_, lane)| *lane == Lane::Control).map(|(peer, _)| *peer);
-        peers.filter_map(|peer| Some((peer, state.live(peer, Lane::Control)?.connection.rtt()))).collect()
+        peers
+            .filter_map(|peer| Some((peer, estimate(&state.live(peer, Lane::Control)?.connection))))
+            .collect()
     }
 
     /// Returns the number of STREAM frames sent and received on the bulk connections to `peer`, or to all

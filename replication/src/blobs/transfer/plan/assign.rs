@@ -46,7 +46,9 @@ impl Plan {
         waiting.truncate(count);
 
         let Goal { origin, bytes, chunks, shape, .. } = self.goal;
-        let round_trip = links.median_round_trip(waiting.iter().copied());
+        // On a shared medium, more copies at a time lengthen the smoothed round trip, which would call for yet more.
+        let of_medium = links.medium_round_trip.filter(|_| shape.is_star());
+        let round_trip = of_medium.unwrap_or_else(|| links.median_round_trip(waiting.iter().copied()));
         let costs = Costs { bytes, chunks, bytes_per_s: links.uplink_or_assumed(origin), round_trip };
         let mut sources = self.sources();
         let holders = sources.iter().filter(|id| self.nodes[*id].state == State::Stored).count().max(1);

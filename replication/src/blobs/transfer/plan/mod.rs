@@ -409,6 +409,14 @@ mod tests {
     }
 
     #[test]
+    fn a_queue_on_a_shared_medium_does_not_end_the_turns() {
+        let mut it = Fixture::new(Shape::Star { in_turns: true }, 6);
+        it.links.refresh(&Vec::from_iter((2..=7).map(|node| (NodeId(node), SECOND))), it.now);
+        it.links.medium_round_trip = Some(SECOND / 200);
+        assert_eq!(it.on(Event::Tick).len(), 2);
+    }
+
+    #[test]
     fn unmeasured_receivers_race_once_even_after_a_copy_to_another_node() {
         let mut it = Fixture { links: Links::default(), ..Fixture::new(Shape::Tree, 1) };
         copy(&mut it.links, 1, 8, BYTES as f64);
