@@ -12,6 +12,7 @@
 //! ```
 
 mod check;
+mod cycle;
 mod every;
 mod failures;
 mod late;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::cycle::Cycle;
 use super::pauses::{Aging, Pauses, REST, SHORT_REST};
 use crate::folder::{Change, ChangeKind};
 
@@ -76,6 +77,7 @@ pub(super) struct Pace {
     calm: Pauses,
     all: Pauses,
     activities: BTreeMap<PathBuf, Activity>,
+    cycle: Cycle,
     restless: BTreeSet<PathBuf>,
     /// When each restless file was recently rewritten.
     rewrites: BTreeMap<PathBuf, VecDeque<Instant>>,
@@ -103,6 +105,7 @@ impl Pace {
             calm: Pauses::new(Aging::ByPauses, every, now),
             all: Pauses::new(Aging::ByTime, every, now),
             activities: BTreeMap::new(),
+            cycle: Cycle::default(),
             restless: BTreeSet::new(),
             rewrites: BTreeMap::new(),
             bursts: 0,
@@ -145,6 +148,9 @@ impl Pace {
 
         self.calm.observe(has_calm_change, now);
         if has_calm_change {
+            if let Some(since) = self.cycle.begun_at() {
+                self.calm.complete_cycle(since);
+            }
             // A progress report pauses longest while the checkpoint is written.
             self.all.interrupt(now);
         } else {
@@ -159,7 +165,13 @@ impl Pace {
     }
 
     fn track(&mut self, Change { path, kind, file_bytes }: &Change, now: Instant) {
-        if !self.activities.contains_key(path) {
+        let is_new = !self.activities.contains_key(path);
+        if *kind == ChangeKind::Removed {
+            self.cycle.remove(path);
+        } else if is_new && file_bytes.is_some() {
+            self.cycle.begin_write(path, now);
+        }
+        if is_new {
             self.bursts += u32::from(self.begun_at.replace(now).is_none_or(|begun| now >= begun + REST));
         }
         let new = Activity {

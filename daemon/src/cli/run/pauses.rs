@@ -36,6 +36,8 @@ struct Pause {
     /// The value of [`Pauses::age`] at which it stops being expected.
     expires: Duration,
     begun_at: Instant,
+    /// Whether it was clearly longer than all before it, and than a start counts.
+    is_unprecedented: bool,
 }
 
 #[derive(Debug)]
@@ -52,6 +54,8 @@ pub(super) struct Pauses {
     start: Option<Pause>,
     /// Oldest first.
     past: VecDeque<Pause>,
+    /// The true length of the longest pause so far, including the start.
+    longest: Duration,
     lost_file_at: Option<Instant>,
 }
 
@@ -72,12 +76,27 @@ impl Pauses {
             age: zero,
             start: None,
             past: VecDeque::new(),
+            longest: zero,
             lost_file_at: None,
         }
     }
 
     fn max_rest(&self) -> Duration {
         self.every.max(MAX_REST)
+    }
+
+    fn max_start(&self) -> Duration {
+        self.every.max(MAX_START)
+    }
+
+    /// Records that the program has written a whole checkpoint `since` that time. An earlier pause without precedent was
+    /// then a wait, as for a server's clients, and counts no more than a start.
+    pub(super) fn complete_cycle(&mut self, since: Instant) {
+        let length = self.max_start();
+        let expires = self.age + 2 * length;
+        for pause in self.past.iter_mut().filter(|pause| pause.is_unprecedented && pause.begun_at < since) {
+            *pause = Pause { length, expires: pause.expires.min(expires), is_unprecedented: false, ..*pause };
+        }
     }
 
     /// Records that a file is no longer observed. What were long pauses with it may be short ones without it.
@@ -109,12 +128,16 @@ impl Pauses {
         };
         self.age += aged;
 
+        let is_unprecedented = length > self.max_start() && nearly(length) > self.longest;
+        self.longest = self.longest.max(length);
+
         if self.start.is_none() {
-            let length = length.clamp(MIN_START, MAX_START.max(self.every));
-            self.start = Some(Pause { length, expires: self.age + length.max(SHORT_MEMORY), begun_at });
+            let length = length.clamp(MIN_START, self.max_start());
+            let expires = self.age + length.max(SHORT_MEMORY);
+            self.start = Some(Pause { length, expires, begun_at, is_unprecedented: false });
         } else if length >= SHORT_REST {
             let memory = min_memory.max(2 * length.min(self.max_rest()));
-            self.past.push_back(Pause { length, expires: self.age + memory, begun_at });
+            self.past.push_back(Pause { length, expires: self.age + memory, begun_at, is_unprecedented });
             self.past.drain(..self.past.len().saturating_sub(MAX_PAUSES));
         }
     }

@@ -223,6 +223,39 @@ fn one_long_pause_delays_the_saves_only_for_a_while() {
     assert!(run.saves.iter().any(|(at, _)| (resumed + 100..resumed + 1500).contains(at)));
 }
 
+/// Returns which of the `writes` were saved, from 0. Each is a pause and the files that are written after it.
+fn saved_writes(writes: &[(usize, &[&str])]) -> Vec<u32> {
+    let mut looks = vec![Look::default(); writes[0].0];
+    let rests = writes[1..].iter().map(|(pause, _)| *pause).chain([40]);
+    for (((_, files), rest), number) in writes.iter().zip(rests).zip(0..) {
+        let changes = files.iter().map(|file| change(file, ChangeKind::Written, LARGE)).collect();
+        looks.push(Look { changes, epoch: None });
+        looks.extend(vec![Look { changes: Vec::new(), epoch: Some(number) }; rest]);
+    }
+    Run::of(&looks, 20, 1).saves.into_iter().filter_map(|(_, number)| number).collect()
+}
+
+#[test]
+fn a_servers_wait_for_its_clients_delays_only_the_save_of_its_first_round() {
+    let round: &[&str] = &["database", "model"];
+    for wait in [200, 300, 6000] {
+        let writes = [(30, &round[..1]), (wait, round), (100, round), (100, round), (100, round)];
+        assert_eq!(saved_writes(&writes), [0, 2, 3, 4], "{wait}");
+    }
+}
+
+#[test]
+fn a_write_at_the_start_exposes_no_checkpoint_with_a_long_pause_inside() {
+    let first_files: [&[&str]; 4] = [&["settings"], &["model"], &["optimizer"], &["model", "optimizer"]];
+    for first in first_files {
+        for second in ["optimizer", "model"] {
+            let epoch: [(usize, &[&str]); 2] = [(600, &["model"]), (100, &[second])];
+            let writes = [&[(30, first)], &epoch[..], &epoch, &epoch, &epoch, &[(600, &[])]].concat();
+            assert_eq!(saved_writes(&writes), [0, 2, 4, 6, 8], "{first:?}, {second}");
+        }
+    }
+}
+
 #[test]
 fn a_file_that_changes_seldom_but_during_every_read_becomes_restless() {
     let mut looks = vec![Look::default(); 600];
