@@ -3,6 +3,9 @@
 //! A save waits for one of the program's longest [pauses](super::pauses). A small file that never pauses, such as a
 //! progress report, is *restless*: it does not hide the pauses of the others, and a save copies it at one instant.
 //!
+//! A small file that changes only every few seconds still cuts up the long pauses. So the large files must also be in
+//! one of their own.
+//!
 //! A quick program's small checkpoint files are restless too. So a save also waits for a long pause of the restless
 //! files, except for those that *chatter*: they change far more often than another restless one.
 
@@ -52,8 +55,8 @@ struct Activity {
 #[derive(Debug, Clone, Copy)]
 struct Stop {
     at: Instant,
-    /// For [`Pace::calm`] and [`Pace::all`].
-    was_writing: [bool; 2],
+    /// For each of [`Pace::groups`].
+    was_writing: [bool; 3],
     had_unfinished_file: bool,
 }
 
@@ -73,7 +76,8 @@ pub(super) enum Exit {
 #[derive(Debug)]
 pub(super) struct Pace {
     every: Duration,
-    /// The pauses of the files that are not restless, and those of all that do not chatter. Logs count for neither.
+    /// The pauses of the large files, of those that are not restless, and of all that do not chatter. Logs never count.
+    large: Pauses,
     calm: Pauses,
     all: Pauses,
     activities: BTreeMap<PathBuf, Activity>,
@@ -102,6 +106,7 @@ impl Pace {
     pub(super) fn new(every: Duration, now: Instant) -> Self {
         Self {
             every,
+            large: Pauses::new(Aging::ByPauses, every, now),
             calm: Pauses::new(Aging::ByPauses, every, now),
             all: Pauses::new(Aging::ByTime, every, now),
             activities: BTreeMap::new(),
@@ -119,6 +124,10 @@ impl Pace {
             last_interrupter: None,
             stop: None,
         }
+    }
+
+    fn groups(&self) -> [&Pauses; 3] {
+        [&self.large, &self.calm, &self.all]
     }
 
     pub(super) fn restless(&self) -> &BTreeSet<PathBuf> {
@@ -146,9 +155,19 @@ impl Pace {
             times.retain(|time| now < *time + RHYTHM_WINDOW);
         }
 
-        self.calm.observe(has_calm_change, now);
+        let has_large_change = changes.iter().any(|change| change.file_bytes > Some(MAX_RESTLESS_BYTES));
+        let is_between_large = has_large_change && self.calm.changed_at == self.large.changed_at;
+        if is_between_large && self.large.rest < self.large.required_rest() {
+            // This pause lay inside a checkpoint, even if the small files allow no longer one.
+            self.calm.interrupt(now);
+        } else {
+            self.calm.observe(has_calm_change, now);
+        }
+        self.large.observe(has_large_change, now);
+
         if has_calm_change {
             if let Some(since) = self.cycle.begun_at() {
+                self.large.complete_cycle(since);
                 self.calm.complete_cycle(since);
             }
             // A progress report pauses longest while the checkpoint is written.
@@ -233,11 +252,11 @@ impl Pace {
             return false;
         }
 
-        let calm_rest = self.calm.required_rest().saturating_sub(self.read_time);
+        let has_rested = |pauses: &Pauses| pauses.rest + self.read_time >= pauses.required_rest();
         let are_restless_ready = self.restless.is_empty()
             || (self.all.rest >= self.all.required_rest() && !self.has_unfinished_file(SHORT_REST));
 
-        self.calm.rest >= calm_rest && are_restless_ready
+        has_rested(&self.large) && has_rested(&self.calm) && are_restless_ready
     }
 
     /// Records that the folder was saved as it was seen at `begun`.
@@ -270,7 +289,8 @@ impl Pace {
     fn has_waited(&self, longer: Duration) -> bool {
         let Some((first, _)) = self.unsaved else { return false };
         let due = first.max(self.saved_at + self.every);
-        self.observed_at >= due + longer + 4 * self.calm.required_rest()
+        let required_rest = self.calm.required_rest().max(self.large.required_rest());
+        self.observed_at >= due + longer + 4 * required_rest
     }
 
     fn awaits_emptied_file(&self) -> bool {
@@ -282,7 +302,7 @@ impl Pace {
         let is_writing = |pauses: &Pauses| pauses.rest < pauses.required_rest().min(REST);
         self.stop = Some(Stop {
             at: now,
-            was_writing: [&self.calm, &self.all].map(is_writing),
+            was_writing: self.groups().map(is_writing),
             had_unfinished_file: self.has_unfinished_file(REST),
         });
     }
@@ -303,7 +323,7 @@ impl Pace {
             return false;
         }
 
-        [&self.calm, &self.all].into_iter().zip(stop.was_writing).all(|(pauses, was_writing)| {
+        self.groups().into_iter().zip(stop.was_writing).all(|(pauses, was_writing)| {
             // Without a write, the stop was like a kill.
             if pauses.changed_at <= stop.at {
                 return pauses.rest >= pauses.required_rest();

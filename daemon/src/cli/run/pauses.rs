@@ -107,7 +107,10 @@ impl Pauses {
     /// Records a change that ends a pause of a kind which no save should wait for.
     pub(super) fn interrupt(&mut self, now: Instant) {
         let changed_after = self.changed_at + self.rest;
-        self.rest = Duration::ZERO;
+        let length = std::mem::take(&mut self.rest);
+        if self.aging == Aging::ByPauses {
+            self.age += length;
+        }
         self.observe(true, now);
         self.changed_after = changed_after;
     }

@@ -162,6 +162,27 @@ fn a_busy_file_neither_prevents_saves_nor_hides_the_pauses() {
 }
 
 #[test]
+fn metrics_every_few_seconds_do_not_draw_the_saves_into_a_checkpoint() {
+    for (training, period, gap) in [(400, 50, 70), (150, 30, 50), (400, 50, 120), (400, 100, 150)] {
+        let program = Program { training, files: 2, write: 1, gap };
+        let mut looks = program.looks(8, &mut ChaCha8Rng::seed_from_u64(0));
+        for look in looks.iter_mut().step_by(period).filter(|look| look.epoch.is_some()) {
+            look.changes.push(change("metrics", ChangeKind::Written, 10));
+        }
+
+        // The time before the first checkpoint counts as 10 s.
+        let known = if gap < 75 { 0 } else { program.cycle() };
+        let run = Run::of(&looks, 50, 1);
+        let case = format!("{program:?}, {period}: {:?}", run.saves);
+        assert!(run.saves.iter().all(|(at, epoch)| epoch.is_some() || *at <= known), "{case}");
+        assert!(run.longest_wait(looks.len()) <= 2 * program.cycle(), "{case}");
+
+        let last_inside = looks.iter().rposition(|look| look.epoch.is_none()).unwrap() - 1;
+        assert!(!Run::of(&looks[..last_inside], 50, 1).stop(&[], Exit::Obeyed), "{case}");
+    }
+}
+
+#[test]
 fn the_small_files_of_a_quick_program_are_saved_together_with_or_without_a_progress_report() {
     for training in [12, 15, 17, 20, 30, 100] {
         for (write, gap, progress_period) in
