@@ -96,6 +96,8 @@ pub(super) struct Pace {
     saved_at: Instant,
     /// When the first and the last change were seen that no save has.
     unsaved: Option<(Instant, Instant)>,
+    /// The longest rest that was required since the last save. It explains a wait even once it is forgotten.
+    awaited_rest: Duration,
     /// How long a save reads at least. The folder rests meanwhile, so the save may begin that much earlier.
     read_time: Duration,
     last_interrupter: Option<PathBuf>,
@@ -120,6 +122,7 @@ impl Pace {
             was_left_unfinished: false,
             saved_at: now,
             unsaved: None,
+            awaited_rest: Duration::ZERO,
             read_time: Duration::ZERO,
             last_interrupter: None,
             stop: None,
@@ -176,6 +179,8 @@ impl Pace {
             self.all.observe(changes.iter().any(|change| !self.chatters(&change.path)), now);
         }
         if !changes.is_empty() {
+            let required_rest = self.calm.required_rest().max(self.large.required_rest());
+            self.awaited_rest = self.awaited_rest.max(required_rest);
             self.was_left_unfinished = self.has_unfinished_file(REST);
         }
         if !is_same {
@@ -262,6 +267,7 @@ impl Pace {
     /// Records that the folder was saved as it was seen at `begun`.
     pub(super) fn on_saved(&mut self, begun: Instant, now: Instant) {
         self.saved_at = begun;
+        self.awaited_rest = Duration::ZERO;
         self.unsaved = self.unsaved.filter(|(_, last)| *last > begun).map(|(_, last)| (begun, last));
         self.read_time = self.read_time.min(now - begun);
         self.last_interrupter = None;
@@ -289,8 +295,7 @@ impl Pace {
     fn has_waited(&self, longer: Duration) -> bool {
         let Some((first, _)) = self.unsaved else { return false };
         let due = first.max(self.saved_at + self.every);
-        let required_rest = self.calm.required_rest().max(self.large.required_rest());
-        self.observed_at >= due + longer + 4 * required_rest
+        self.observed_at >= due + longer + 4 * self.awaited_rest
     }
 
     fn awaits_emptied_file(&self) -> bool {

@@ -266,6 +266,23 @@ fn a_servers_wait_for_its_clients_delays_only_the_save_of_its_first_round() {
 }
 
 #[test]
+fn no_file_is_blamed_for_the_delay_after_a_long_pause() {
+    let mut run = Run::of(&[], 50, 1);
+    let quick = Program { training: 30, files: 1, write: 1, gap: 0 };
+    let settings = Look { changes: vec![change("settings", ChangeKind::Written, 10)], epoch: None };
+    let mut looks = [vec![settings], vec![Look::default(); 400]].concat();
+    looks.extend(quick.looks(40, &mut ChaCha8Rng::seed_from_u64(0)));
+
+    for look in looks {
+        run.look(&look.changes);
+        assert!(!run.pace.is_overdue());
+        if run.pace.wants_save() {
+            run.pace.on_saved(run.now, run.now);
+        }
+    }
+}
+
+#[test]
 fn a_write_at_the_start_exposes_no_checkpoint_with_a_long_pause_inside() {
     let first_files: [&[&str]; 4] = [&["settings"], &["model"], &["optimizer"], &["model", "optimizer"]];
     for first in first_files {
