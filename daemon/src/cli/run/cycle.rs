@@ -1,5 +1,4 @@
-//! Finds the time since which a program has written a whole checkpoint, from the files that it writes again. This module
-//! does no I/O.
+//! Finds out how far a program's checkpoint has come, from the files that it writes again. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,6 +24,11 @@ impl Cycle {
 
     pub(super) fn remove(&mut self, path: &Path) {
         self.0.remove(path);
+    }
+
+    /// Returns whether a file that is written repeatedly was last written `after` one time and `until` another.
+    pub(super) fn has_last_write(&self, after: Instant, until: Instant) -> bool {
+        self.0.values().any(|writes| writes.previous.is_some() && after < writes.last && writes.last <= until)
     }
 
     /// Returns the latest time since which each file was written twice. Once is not enough, because the checkpoint

@@ -169,10 +169,8 @@ impl Pace {
         self.large.observe(has_large_change, now);
 
         if has_calm_change {
-            if let Some(since) = self.cycle.begun_at() {
-                self.large.complete_cycle(since);
-                self.calm.complete_cycle(since);
-            }
+            self.large.observe_cycle(&self.cycle);
+            self.calm.observe_cycle(&self.cycle);
             // A progress report pauses longest while the checkpoint is written.
             self.all.interrupt(now);
         } else {

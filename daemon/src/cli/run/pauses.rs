@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::cycle::Cycle;
+
 /// A shorter pause is none.
 pub(super) const SHORT_REST: Duration = Duration::from_millis(100);
 /// A program that pauses only to train has finished its checkpoint after this long.
@@ -36,8 +38,8 @@ struct Pause {
     /// The value of [`Pauses::age`] at which it stops being expected.
     expires: Duration,
     begun_at: Instant,
-    /// Whether it was clearly longer than all before it, and than a start counts.
-    is_unprecedented: bool,
+    /// Whether it is the start, or clearly longer than every pause since.
+    is_record: bool,
 }
 
 #[derive(Debug)]
@@ -54,9 +56,11 @@ pub(super) struct Pauses {
     start: Option<Pause>,
     /// Oldest first.
     past: VecDeque<Pause>,
-    /// The true length of the longest pause so far, including the start.
+    /// The longest pause so far, without the start.
     longest: Duration,
     lost_file_at: Option<Instant>,
+    /// Whether a file of the previous checkpoint has not been written again yet.
+    lacks_file: bool,
 }
 
 /// Returns the length from which a pause is of the same kind as the `longest`.
@@ -78,6 +82,7 @@ impl Pauses {
             past: VecDeque::new(),
             longest: zero,
             lost_file_at: None,
+            lacks_file: false,
         }
     }
 
@@ -85,18 +90,21 @@ impl Pauses {
         self.every.max(MAX_REST)
     }
 
-    fn max_start(&self) -> Duration {
-        self.every.max(MAX_START)
-    }
-
-    /// Records that the program has written a whole checkpoint `since` that time. An earlier pause without precedent was
-    /// then a wait, as for a server's clients, and counts no more than a start.
-    pub(super) fn complete_cycle(&mut self, since: Instant) {
-        let length = self.max_start();
-        let expires = self.age + 2 * length;
-        for pause in self.past.iter_mut().filter(|pause| pause.is_unprecedented && pause.begun_at < since) {
-            *pause = Pause { length, expires: pause.expires.min(expires), is_unprecedented: false, ..*pause };
+    /// Learns from the files that have been written, after a change.
+    pub(super) fn observe_cycle(&mut self, cycle: &Cycle) {
+        // A record pause that a whole checkpoint has not repeated was a wait, as for a server's clients.
+        let cycle_begun_at = cycle.begun_at();
+        for pause in self.start.iter_mut().chain(&mut self.past) {
+            if pause.is_record && Some(pause.begun_at) < cycle_begun_at {
+                pause.expires = Duration::ZERO;
+            }
         }
+
+        let long = self.long();
+        let mut latest = self.past.iter().rev().filter(|pause| pause.length >= long);
+        let last_two = latest.next().zip(latest.next());
+        self.lacks_file =
+            last_two.is_some_and(|(last, before)| cycle.has_last_write(before.begun_at, last.begun_at));
     }
 
     /// Records that a file is no longer observed. What were long pauses with it may be short ones without it.
@@ -131,30 +139,34 @@ impl Pauses {
         };
         self.age += aged;
 
-        let is_unprecedented = length > self.max_start() && nearly(length) > self.longest;
-        self.longest = self.longest.max(length);
-
         if self.start.is_none() {
-            let length = length.clamp(MIN_START, self.max_start());
+            let length = length.clamp(MIN_START, MAX_START.max(self.every));
             let expires = self.age + length.max(SHORT_MEMORY);
-            self.start = Some(Pause { length, expires, begun_at, is_unprecedented: false });
+            self.start = Some(Pause { length, expires, begun_at, is_record: true });
         } else if length >= SHORT_REST {
+            let is_record = nearly(length) > self.longest;
+            self.longest = self.longest.max(length);
             let memory = min_memory.max(2 * length.min(self.max_rest()));
-            self.past.push_back(Pause { length, expires: self.age + memory, begun_at, is_unprecedented });
+            self.past.push_back(Pause { length, expires: self.age + memory, begun_at, is_record });
             self.past.drain(..self.past.len().saturating_sub(MAX_PAUSES));
         }
     }
 
+    /// Returns the length from which a pause is one of the longest.
+    fn long(&self) -> Duration {
+        let expected = self.start.iter().chain(&self.past).filter(|pause| pause.expires > self.age);
+        nearly(expected.map(|pause| pause.length).max().unwrap_or_default())
+    }
+
     /// Returns how long the files must have rested for the present pause to count as one of the longest.
     pub(super) fn required_rest(&self) -> Duration {
-        let expected = self.start.iter().chain(&self.past).filter(|pause| pause.expires > self.age);
-        let long = nearly(expected.map(|pause| pause.length).max().unwrap_or_default());
+        let long = self.long();
         let limit = long.min(self.max_rest());
 
         // Between two long pauses lies a whole checkpoint, which has shown how long the short ones are.
         let is_current = |pause: &&Pause| Some(pause.begun_at) > self.lost_file_at;
         let lengths = || self.past.iter().filter(is_current).map(|pause| pause.length);
-        if lengths().filter(|length| *length >= long).nth(1).is_none() {
+        if self.lacks_file || lengths().filter(|length| *length >= long).nth(1).is_none() {
             return limit;
         }
         let longest_short = lengths().filter(|length| *length < long).max().unwrap_or_default();

@@ -259,9 +259,9 @@ fn saved_writes(writes: &[(usize, &[&str])]) -> Vec<u32> {
 #[test]
 fn a_servers_wait_for_its_clients_delays_only_the_save_of_its_first_round() {
     let round: &[&str] = &["database", "model"];
-    for wait in [200, 300, 6000] {
-        let writes = [(30, &round[..1]), (wait, round), (100, round), (100, round), (100, round)];
-        assert_eq!(saved_writes(&writes), [0, 2, 3, 4], "{wait}");
+    for (start, wait, pause) in [(30, 200, 100), (30, 6000, 100), (200, 120, 70), (30, 600, 40)] {
+        let writes = [(start, &round[..1]), (wait, round), (pause, round), (pause, round), (pause, round)];
+        assert_eq!(saved_writes(&writes), [0, 2, 3, 4], "{start}, {wait}, {pause}");
     }
 }
 
@@ -280,6 +280,13 @@ fn no_file_is_blamed_for_the_delay_after_a_long_pause() {
             run.pace.on_saved(run.now, run.now);
         }
     }
+}
+
+#[test]
+fn the_first_stall_inside_a_checkpoint_is_not_taken_for_its_end() {
+    let usual: (usize, &[&str]) = (250, &["model", "optimizer"]);
+    let writes = [usual, usual, usual, (250, &["model"]), (60, &["optimizer"]), (250, &[])];
+    assert_eq!(saved_writes(&writes), [0, 1, 2, 4]);
 }
 
 #[test]
