@@ -78,6 +78,11 @@ pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
     HOOK.call_once(|| {
         let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
+            // Storage turns these into errors for a damaged file. A panic of its own code still fails the run.
+            let is_in_redb = info.location().is_some_and(|location| location.file().contains("/redb-"));
+            if is_in_redb && support::supervisor::is_contained() {
+                return;
+            }
             previous(info);
             if let Ok(Some(panicked)) = PANICKED.try_with(RefCell::take) {
                 panicked.notify_one();

@@ -12,7 +12,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -21,7 +20,7 @@ use redb::{
     DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
     TableDefinition, TableError, TableHandle as _,
 };
-use support::private;
+use support::{private, supervisor};
 
 use super::error::StorageError;
 use super::medium::SharedBackend;
@@ -84,7 +83,7 @@ fn rows(table: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
 /// Runs `operation`, and converts a panic into `StorageError::Damaged`. redb panics on some damaged files
 /// instead of returning an error.
 fn guarded<T>(file: &str, operation: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
-    catch_unwind(AssertUnwindSafe(operation)).unwrap_or_else(|_| {
+    supervisor::contain(operation).unwrap_or_else(|| {
         Err(StorageError::Damaged { file: file.into(), reason: "redb cannot read its content".into() })
     })
 }

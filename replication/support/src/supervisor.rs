@@ -19,6 +19,7 @@ tokio::task_local! {
 thread_local! {
     /// Source location of the panic that is unwinding, if [`silence_supervised_panics`] is in effect.
     static LOCATION: Cell<Option<String>> = const { Cell::new(None) };
+    static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Holds the first fatal failure of a node, and the state of its disk. Clones share both.
@@ -76,12 +77,27 @@ impl Supervisor {
     }
 }
 
-/// Installs a process-wide panic hook that prints nothing when a supervised task panics. Use it in programs
-/// that log [`Supervisor::failure`], so that such a panic is not reported twice. Other panics go to the
-/// previous hook.
+/// Runs a library's `operation` that reports bad input by a panic, and then returns `None`. That is no failure of the task.
+pub fn contain<T>(operation: impl FnOnce() -> T) -> Option<T> {
+    let was_contained = IS_CONTAINED.replace(true);
+    let outcome = panic::catch_unwind(AssertUnwindSafe(operation));
+    IS_CONTAINED.set(was_contained);
+    outcome.ok()
+}
+
+/// Tells a panic hook whether [`contain`] will catch the panic.
+#[must_use]
+pub fn is_contained() -> bool {
+    IS_CONTAINED.get()
+}
+
+/// Installs a process-wide panic hook that prints nothing when a supervised task panics, or a [contained](contain)
+/// operation. Use it in programs that log [`Supervisor::failure`], so that such a panic is not reported twice. Other
+/// panics go to the previous hook.
 pub fn silence_supervised_panics() {
     let previous = panic::take_hook();
     panic::set_hook(Box::new(move |panic| match Supervisor::current() {
+        _ if is_contained() => {}
         Some(_) => LOCATION.set(panic.location().map(ToString::to_string)),
         None => previous(panic),
     }));
