@@ -70,7 +70,7 @@ thread_local! {
 /// `--cfg tokio_unstable`, without which `select!` chooses its branches at random.
 ///
 /// # Panics
-/// Panics if any task panics. This uses a panic hook instead of tokio's `UnhandledPanic::ShutdownRuntime`,
+/// Panics if any task panics [unexpectedly](support::supervisor::is_expected). This uses a panic hook instead of tokio's `UnhandledPanic::ShutdownRuntime`,
 /// because in tokio 1.x that option can abort the whole process with "RefCell already borrowed" before the
 /// seed is reported.
 pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
@@ -78,9 +78,7 @@ pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
     HOOK.call_once(|| {
         let previous = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            // Storage turns these into errors for a damaged file. A panic of its own code still fails the run.
-            let is_in_redb = info.location().is_some_and(|location| location.file().contains("/redb-"));
-            if is_in_redb && support::supervisor::is_contained() {
+            if info.location().is_some_and(support::supervisor::is_expected) {
                 return;
             }
             previous(info);

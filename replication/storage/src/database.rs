@@ -83,7 +83,7 @@ fn rows(table: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
 /// Runs `operation`, and converts a panic into `StorageError::Damaged`. redb panics on some damaged files
 /// instead of returning an error.
 fn guarded<T>(file: &str, operation: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
-    supervisor::contain(operation).unwrap_or_else(|| {
+    supervisor::contain("redb", operation).unwrap_or_else(|| {
         Err(StorageError::Damaged { file: file.into(), reason: "redb cannot read its content".into() })
     })
 }

@@ -5,7 +5,7 @@
 //! `Node::start` is closed, and the application should exit.
 
 use std::cell::Cell;
-use std::panic::{self, AssertUnwindSafe};
+use std::panic::{self, AssertUnwindSafe, Location};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -19,7 +19,8 @@ tokio::task_local! {
 thread_local! {
     /// Source location of the panic that is unwinding, if [`silence_supervised_panics`] is in effect.
     static LOCATION: Cell<Option<String>> = const { Cell::new(None) };
-    static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
+    /// The library whose panics [`contain`] expects.
+    static CONTAINED: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
 /// Holds the first fatal failure of a node, and the state of its disk. Clones share both.
@@ -77,28 +78,43 @@ impl Supervisor {
     }
 }
 
-/// Runs a library's `operation` that reports bad input by a panic, and then returns `None`. That is no failure of the task.
-pub fn contain<T>(operation: impl FnOnce() -> T) -> Option<T> {
-    let was_contained = IS_CONTAINED.replace(true);
+/// Runs an `operation` in which the crate `library` may report bad input by a panic. Returns `None` after any panic.
+pub fn contain<T>(library: &'static str, operation: impl FnOnce() -> T) -> Option<T> {
+    let outer = CONTAINED.replace(Some(library));
     let outcome = panic::catch_unwind(AssertUnwindSafe(operation));
-    IS_CONTAINED.set(was_contained);
+    CONTAINED.set(outer);
     outcome.ok()
 }
 
-/// Tells a panic hook whether [`contain`] will catch the panic.
+/// Tells a panic hook whether [`contain`] expects a panic at `location`. One outside its library is still a bug.
 #[must_use]
-pub fn is_contained() -> bool {
-    IS_CONTAINED.get()
+pub fn is_expected(location: &Location) -> bool {
+    CONTAINED.get().is_some_and(|library| location.file().split('/').any(|name| name.starts_with(library)))
 }
 
-/// Installs a process-wide panic hook that prints nothing when a supervised task panics, or a [contained](contain)
-/// operation. Use it in programs that log [`Supervisor::failure`], so that such a panic is not reported twice. Other
+/// Installs a process-wide panic hook that prints nothing when a supervised task panics, or if the panic
+/// [is expected](is_expected). Use it in programs that log [`Supervisor::failure`], so that such a panic is not reported twice. Other
 /// panics go to the previous hook.
 pub fn silence_supervised_panics() {
     let previous = panic::take_hook();
     panic::set_hook(Box::new(move |panic| match Supervisor::current() {
-        _ if is_contained() => {}
+        _ if panic.location().is_some_and(is_expected) => {}
         Some(_) => LOCATION.set(panic.location().map(ToString::to_string)),
         None => previous(panic),
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_is_expected_only_in_the_named_library_and_during_the_operation() {
+        let here = Location::caller();
+        assert_eq!(contain("support", || is_expected(here)), Some(true));
+        assert_eq!(contain("redb", || is_expected(here)), Some(false));
+
+        assert_eq!(contain("support", || panic!("bad input")), None::<()>);
+        assert!(!is_expected(here));
+    }
 }
