@@ -22,6 +22,14 @@ pub(crate) fn is_log(relative: &Path) -> bool {
     PATTERNS.iter().any(|log| log.matches(relative))
 }
 
+/// Returns what the versions of a file have in common, such as `step-500/model` and `step-1000/model`.
+pub(crate) fn without_numbers(path: &Path) -> Vec<u8> {
+    let bytes = path.as_os_str().as_encoded_bytes().iter();
+    let mut bytes: Vec<u8> = bytes.map(|byte| if byte.is_ascii_digit() { b'0' } else { *byte }).collect();
+    bytes.dedup_by(|next, previous| *next == b'0' && *previous == b'0');
+    bytes
+}
+
 /// Lists everything below `root` by its path from there. Follows no links, and skips the paths that `includes`
 /// rejects, with all below them, and those that disappear meanwhile.
 pub(crate) fn walk(root: &Path, includes: &dyn Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {

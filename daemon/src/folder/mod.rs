@@ -25,7 +25,7 @@ use support::private;
 
 pub(crate) use self::checksums::Checksums;
 pub(crate) use self::exclude::{Exclude, OWN_FILES};
-pub(crate) use self::listing::{Change, ChangeKind, Listing, is_log, walk};
+pub(crate) use self::listing::{Change, ChangeKind, Listing, is_log, walk, without_numbers};
 pub(crate) use self::parts::{Part, part_path, write_parts};
 pub(crate) use self::source::{Changed, Source, modified_ns};
 pub(crate) use self::spool::Spool;

@@ -8,6 +8,7 @@
 //!   restore   fetches the checkpoint        saves      markers, and the finish
 //!   watch     what the command has written  late       files written after the last put
 //!   every     saves the folder unasked      pace       when to do that, from the command's `pauses`
+//!   series    the versions of each file     cycle      which of them make up a checkpoint
 //!   output    passes on what it prints
 //! ```
 
@@ -25,6 +26,7 @@ mod process;
 mod relay;
 mod restore;
 mod saves;
+mod series;
 mod stopping;
 mod watch;
 mod workdir;

@@ -1,7 +1,8 @@
 //! Decides when `--every` saves the folder, from the changes that were seen and the time. This module does no I/O.
 //!
-//! A save waits for one of the program's longest [pauses](super::pauses). A small file that never pauses, such as a
-//! progress report, is *restless*: it does not hide the pauses of the others, and a save copies it at one instant.
+//! A save waits for the [files of a checkpoint](super::cycle), and for one of the program's longest
+//! [pauses](super::pauses). A small file that never pauses, such as a progress report, is *restless*: it does not hide
+//! the pauses of the others, and a save copies it at one instant.
 //!
 //! A small file that changes only every few seconds still cuts up the long pauses. So the large files must also be in
 //! one of their own.
@@ -16,11 +17,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::cycle::Cycle;
-use super::pauses::{Aging, Pauses, REST, SHORT_REST};
+use super::pauses::{Aging, Pauses, REST, SHORT_REST, max_rest};
+use super::series::{WRITE_GAP, is_large, is_small};
 use crate::folder::{Change, ChangeKind};
 
-/// A file's activity ends with a pause of this length.
-const ACTIVITY_GAP: Duration = Duration::from_secs(2);
 /// A file is restless after an activity of this length that is more than one write.
 const RESTLESS_AFTER: Duration = Duration::from_secs(5);
 /// So many rewrites of a file, or writes of other files meanwhile, show that its activity is more than one write.
@@ -28,8 +28,7 @@ const REPEATS: u32 = 3;
 /// A restless file chatters if it was rewritten this many times as often as another one within [`RHYTHM_WINDOW`].
 const CHATTER_FACTOR: usize = 3;
 const RHYTHM_WINDOW: Duration = Duration::from_secs(10);
-/// Restless files are copied into memory.
-const MAX_RESTLESS_BYTES: u64 = 4 << 20;
+/// Restless files must also be small, because they are copied into memory.
 const MAX_RESTLESS_FILES: usize = 32;
 /// A save is overdue once it has waited this much longer than the program's pauses explain.
 pub(super) const MAX_UNREST: Duration = Duration::from_secs(30);
@@ -112,7 +111,7 @@ impl Pace {
             calm: Pauses::new(Aging::ByPauses, every, now),
             all: Pauses::new(Aging::ByTime, every, now),
             activities: BTreeMap::new(),
-            cycle: Cycle::default(),
+            cycle: Cycle::new(max_rest(every), now),
             restless: BTreeSet::new(),
             rewrites: BTreeMap::new(),
             bursts: 0,
@@ -152,21 +151,24 @@ impl Pace {
         for change in changes {
             self.track(change, now);
         }
-        self.activities.retain(|_, activity| now < activity.changed_at + ACTIVITY_GAP);
+        self.activities.retain(|_, activity| now < activity.changed_at + WRITE_GAP);
 
         for times in self.rewrites.values_mut() {
             times.retain(|time| now < *time + RHYTHM_WINDOW);
         }
 
-        let has_large_change = changes.iter().any(|change| change.file_bytes > Some(MAX_RESTLESS_BYTES));
+        let is_inside = self.awaits_next_file();
+        self.cycle.observe(changes, now);
+
+        let has_large_change = changes.iter().any(|change| is_large(change.file_bytes));
         let is_between_large = has_large_change && self.calm.changed_at == self.large.changed_at;
         if is_between_large && self.large.rest < self.large.required_rest() {
             // This pause lay inside a checkpoint, even if the small files allow no longer one.
             self.calm.interrupt(now);
         } else {
-            self.calm.observe(has_calm_change, now);
+            self.calm.observe(has_calm_change, is_inside, now);
         }
-        self.large.observe(has_large_change, now);
+        self.large.observe(has_large_change, is_inside, now);
 
         if has_calm_change {
             self.large.observe_cycle(&self.cycle);
@@ -174,13 +176,14 @@ impl Pace {
             // A progress report pauses longest while the checkpoint is written.
             self.all.interrupt(now);
         } else {
-            self.all.observe(changes.iter().any(|change| !self.chatters(&change.path)), now);
+            self.all.observe(changes.iter().any(|change| !self.chatters(&change.path)), is_inside, now);
         }
         if !changes.is_empty() {
             let required_rest = self.calm.required_rest().max(self.large.required_rest());
             self.awaited_rest = self.awaited_rest.max(required_rest);
             self.was_left_unfinished = self.has_unfinished_file(REST);
         }
+        self.awaited_rest = self.awaited_rest.max(self.cycle.waited().unwrap_or_default());
         if !is_same {
             self.unsaved = Some((self.unsaved.map_or(now, |(first, _)| first), now));
         }
@@ -188,11 +191,6 @@ impl Pace {
 
     fn track(&mut self, Change { path, kind, file_bytes }: &Change, now: Instant) {
         let is_new = !self.activities.contains_key(path);
-        if *kind == ChangeKind::Removed {
-            self.cycle.remove(path);
-        } else if is_new && file_bytes.is_some() {
-            self.cycle.begin_write(path, now);
-        }
         if is_new {
             self.bursts += u32::from(self.begun_at.replace(now).is_none_or(|begun| now >= begun + REST));
         }
@@ -251,6 +249,7 @@ impl Pace {
             || self.observed_at < self.saved_at + self.every
             || self.calm.rest < SHORT_REST
             || self.awaits_emptied_file()
+            || self.awaits_next_file()
         {
             return false;
         }
@@ -296,6 +295,10 @@ impl Pace {
         self.observed_at >= due + longer + 4 * self.awaited_rest
     }
 
+    fn awaits_next_file(&self) -> bool {
+        self.cycle.waited().is_some()
+    }
+
     fn awaits_emptied_file(&self) -> bool {
         self.activities.values().any(|activity| activity.is_emptied) && !self.has_waited(MAX_EMPTY_WAIT)
     }
@@ -325,6 +328,9 @@ impl Pace {
         if stop.had_unfinished_file && !has_written_on(&self.all) {
             return false;
         }
+        if self.awaits_next_file() && self.calm.changed_at <= stop.at {
+            return false;
+        }
 
         self.groups().into_iter().zip(stop.was_writing).all(|(pauses, was_writing)| {
             // Without a write, the stop was like a kill.
@@ -342,12 +348,8 @@ impl Pace {
     fn is_starved(&self) -> bool {
         let Some((first, _)) = self.unsaved else { return false };
         let has_mostly_waited = self.observed_at - first > (first - self.started_at).min(MAX_WRITE);
-        self.is_overdue() && has_mostly_waited && !self.was_left_unfinished
+        self.is_overdue() && has_mostly_waited && !self.was_left_unfinished && !self.cycle.lacks_file()
     }
-}
-
-fn is_small(file_bytes: Option<u64>) -> bool {
-    file_bytes.is_some_and(|bytes| bytes <= MAX_RESTLESS_BYTES)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cycle::Cycle;
+use super::cycle::{Cycle, nearly};
 
 /// A shorter pause is none.
 pub(super) const SHORT_REST: Duration = Duration::from_millis(100);
@@ -59,13 +59,10 @@ pub(super) struct Pauses {
     /// The longest pause so far, without the start.
     longest: Duration,
     lost_file_at: Option<Instant>,
-    /// Whether a file of the previous checkpoint has not been written again yet.
-    lacks_file: bool,
 }
 
-/// Returns the length from which a pause is of the same kind as the `longest`.
-fn nearly(longest: Duration) -> Duration {
-    longest * 3 / 4
+pub(super) fn max_rest(every: Duration) -> Duration {
+    every.max(MAX_REST)
 }
 
 impl Pauses {
@@ -82,29 +79,17 @@ impl Pauses {
             past: VecDeque::new(),
             longest: zero,
             lost_file_at: None,
-            lacks_file: false,
         }
-    }
-
-    fn max_rest(&self) -> Duration {
-        self.every.max(MAX_REST)
     }
 
     /// Learns from the files that have been written, after a change.
     pub(super) fn observe_cycle(&mut self, cycle: &Cycle) {
         // A record pause that a whole checkpoint has not repeated was a wait, as for a server's clients.
-        let cycle_begun_at = cycle.begun_at();
         for pause in self.start.iter_mut().chain(&mut self.past) {
-            if pause.is_record && Some(pause.begun_at) < cycle_begun_at {
+            if pause.is_record && pause.expires > self.age && cycle.has_repeated(pause.begun_at) {
                 pause.expires = Duration::ZERO;
             }
         }
-
-        let long = self.long();
-        let mut latest = self.past.iter().rev().filter(|pause| pause.length >= long);
-        let last_two = latest.next().zip(latest.next());
-        self.lacks_file =
-            last_two.is_some_and(|(last, before)| cycle.has_last_write(before.begun_at, last.begun_at));
     }
 
     /// Records that a file is no longer observed. What were long pauses with it may be short ones without it.
@@ -119,11 +104,16 @@ impl Pauses {
         if self.aging == Aging::ByPauses {
             self.age += length;
         }
-        self.observe(true, now);
+        self.observe(true, false, now);
         self.changed_after = changed_after;
     }
 
-    pub(super) fn observe(&mut self, has_changed: bool, now: Instant) {
+    /// A pause that `is_inside` a checkpoint is none to wait for, however long it was.
+    pub(super) fn observe(&mut self, has_changed: bool, is_inside: bool, now: Instant) {
+        if has_changed && is_inside && self.rest >= self.long() {
+            return self.interrupt(now);
+        }
+
         let elapsed = now - self.changed_at;
         if !has_changed {
             self.rest = elapsed;
@@ -146,7 +136,7 @@ impl Pauses {
         } else if length >= SHORT_REST {
             let is_record = nearly(length) > self.longest;
             self.longest = self.longest.max(length);
-            let memory = min_memory.max(2 * length.min(self.max_rest()));
+            let memory = min_memory.max(2 * length.min(max_rest(self.every)));
             self.past.push_back(Pause { length, expires: self.age + memory, begun_at, is_record });
             self.past.drain(..self.past.len().saturating_sub(MAX_PAUSES));
         }
@@ -161,12 +151,12 @@ impl Pauses {
     /// Returns how long the files must have rested for the present pause to count as one of the longest.
     pub(super) fn required_rest(&self) -> Duration {
         let long = self.long();
-        let limit = long.min(self.max_rest());
+        let limit = long.min(max_rest(self.every));
 
         // Between two long pauses lies a whole checkpoint, which has shown how long the short ones are.
         let is_current = |pause: &&Pause| Some(pause.begun_at) > self.lost_file_at;
         let lengths = || self.past.iter().filter(is_current).map(|pause| pause.length);
-        if self.lacks_file || lengths().filter(|length| *length >= long).nth(1).is_none() {
+        if lengths().filter(|length| *length >= long).nth(1).is_none() {
             return limit;
         }
         let longest_short = lengths().filter(|length| *length < long).max().unwrap_or_default();

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use support::private;
 
 use crate::cli::paths::{create_own_dir, is_mount_root};
-use crate::folder::{Exclude, PIECE_BYTES, walk};
+use crate::folder::{Exclude, PIECE_BYTES, walk, without_numbers};
 use crate::jobs::{JobName, Lineage};
 
 /// The name, or suffix, of the file that names the folder's job and cluster. It is also the folder's lock.
@@ -213,14 +213,6 @@ impl Workdir {
         }
         Ok(pruned)
     }
-}
-
-/// Returns what the versions of a file have in common, such as `step-500/model` and `step-1000/model`.
-fn without_numbers(path: &Path) -> Vec<u8> {
-    let bytes = path.as_os_str().as_encoded_bytes().iter();
-    let mut bytes: Vec<u8> = bytes.map(|byte| if byte.is_ascii_digit() { b'0' } else { *byte }).collect();
-    bytes.dedup_by(|next, previous| *next == b'0' && *previous == b'0');
-    bytes
 }
 
 /// Deletes the entries of `folder` that are versions of the `restored` ones. Returns whether a file was among them.

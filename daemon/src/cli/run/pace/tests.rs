@@ -1,5 +1,7 @@
 //! Runs [`Pace`] on drawn schedules of writes. All times are numbers of looks, which are [`SHORT_REST`] apart.
 
+mod habits;
+
 use std::ops::Range;
 
 use rand::{RngExt as _, SeedableRng as _};
@@ -170,11 +172,9 @@ fn metrics_every_few_seconds_do_not_draw_the_saves_into_a_checkpoint() {
             look.changes.push(change("metrics", ChangeKind::Written, 10));
         }
 
-        // The time before the first checkpoint counts as 10 s.
-        let known = if gap < 75 { 0 } else { program.cycle() };
         let run = Run::of(&looks, 50, 1);
         let case = format!("{program:?}, {period}: {:?}", run.saves);
-        assert!(run.saves.iter().all(|(at, epoch)| epoch.is_some() || *at <= known), "{case}");
+        assert!(run.saves.iter().all(|(_, epoch)| epoch.is_some()), "{case}");
         assert!(run.longest_wait(looks.len()) <= 2 * program.cycle(), "{case}");
 
         let last_inside = looks.iter().rposition(|look| look.epoch.is_none()).unwrap() - 1;
@@ -261,8 +261,42 @@ fn a_servers_wait_for_its_clients_delays_only_the_save_of_its_first_round() {
     let round: &[&str] = &["database", "model"];
     for (start, wait, pause) in [(30, 200, 100), (30, 6000, 100), (200, 120, 70), (30, 600, 40)] {
         let writes = [(start, &round[..1]), (wait, round), (pause, round), (pause, round), (pause, round)];
-        assert_eq!(saved_writes(&writes), [0, 2, 3, 4], "{start}, {wait}, {pause}");
+        // A write after a slow start may be the beginning of the first checkpoint.
+        let expected: &[u32] = if start < wait { &[0, 2, 3, 4] } else { &[2, 3, 4] };
+        assert_eq!(saved_writes(&writes), expected, "{start}, {wait}, {pause}");
     }
+}
+
+#[test]
+fn a_file_that_is_written_only_once_does_not_prolong_that_delay() {
+    let round: (usize, &[&str]) = (100, &["model"]);
+    let writes = [(30, &["settings"][..]), (6000, &["model"]), round, round, round];
+    assert_eq!(saved_writes(&writes), [0, 2, 3, 4]);
+}
+
+#[test]
+fn a_file_that_appears_late_costs_no_save() {
+    let mut writes: [(usize, &[&str]); 12] = [(35, &["model"]); 12];
+    writes[8].1 = &["model", "best"];
+    assert!(saved_writes(&writes).ends_with(&[7, 8, 9, 10, 11]));
+}
+
+#[test]
+fn a_program_whose_names_never_repeat_is_saved_after_a_slow_start() {
+    let names: Vec<String> = (1..=40).map(|length| "x".repeat(length)).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let mut writes: Vec<(usize, &[&str])> = names.chunks(1).map(|name| (100, name)).collect();
+    writes[0].0 = 1000;
+    assert!(saved_writes(&writes).contains(&30));
+}
+
+#[test]
+fn a_program_with_more_files_than_are_remembered_is_saved() {
+    let names: Vec<String> =
+        (1..=6000).map(|number| format!("{number:b}").replace('0', "x").replace('1', "y")).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let writes: Vec<(usize, &[&str])> = names.chunks(300).map(|files| (100, files)).collect();
+    assert!(saved_writes(&writes).contains(&18));
 }
 
 #[test]

@@ -1,0 +1,154 @@
+//! Records a program's writes, and sorts them into *series*: the versions of one file, whether they overwrite each other
+//! or have numbered names. This module does no I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::folder::{Change, ChangeKind, without_numbers};
+
+/// So many writes of a series show which others accompany it.
+pub(super) const RECENT_WRITES: usize = 4;
+/// A file that grows after a pause of this length is written again.
+pub(super) const WRITE_GAP: Duration = Duration::from_secs(2);
+/// A file that is removed after less rest was a temporary one.
+const TEMPORARY: Duration = Duration::from_secs(1);
+/// The pauses between the shards of one checkpoint add up to less.
+const MAX_SHARD_SPAN: Duration = Duration::from_secs(120);
+/// A larger file is no mere report.
+const MAX_SMALL_BYTES: u64 = 4 << 20;
+const MAX_FILES: usize = 1024;
+
+pub(super) fn is_small(file_bytes: Option<u64>) -> bool {
+    file_bytes.is_some_and(|bytes| bytes <= MAX_SMALL_BYTES)
+}
+
+pub(super) fn is_large(file_bytes: Option<u64>) -> bool {
+    file_bytes > Some(MAX_SMALL_BYTES)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Write {
+    pub(super) begun_at: Instant,
+    /// The value of [`History::rested`] then.
+    pub(super) rested: Duration,
+    pub(super) is_small: bool,
+    /// Tells apart the writes of one look.
+    number: usize,
+}
+
+/// Oldest first, and never empty.
+pub(super) type Series = Vec<Write>;
+
+#[derive(Debug)]
+struct File {
+    /// Oldest first. There is one more than the recent ones, to tell that the file is written more often than another.
+    writes: VecDeque<Write>,
+    changed_at: Instant,
+    is_empty: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct History {
+    /// Also those that were removed, because a program may keep only the newest of a series.
+    files: BTreeMap<PathBuf, File>,
+    observed_at: Instant,
+    /// The time since the program's start, without that in which it has written large files.
+    pub(super) rested: Duration,
+    /// Whether no file was forgotten for lack of room.
+    pub(super) is_complete: bool,
+}
+
+impl History {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { files: BTreeMap::new(), observed_at: now, rested: Duration::ZERO, is_complete: true }
+    }
+
+    pub(super) fn observe(&mut self, changes: &[Change], now: Instant) {
+        if !changes.iter().any(|change| is_large(change.file_bytes)) {
+            self.rested += now - self.observed_at;
+        }
+        for (number, change) in changes.iter().filter(|change| change.file_bytes.is_some()).enumerate() {
+            match change.kind {
+                ChangeKind::Removed => self.forget_if_temporary(change),
+                _ => self.record(change, number, now),
+            }
+        }
+        self.observed_at = now;
+
+        if self.files.len() > MAX_FILES {
+            let mut times: Vec<Instant> = self.files.values().map(|file| file.changed_at).collect();
+            let (_, forgotten, _) = times.select_nth_unstable(self.files.len() - MAX_FILES - 1);
+            self.files.retain(|_, file| file.changed_at > *forgotten);
+            self.is_complete = false;
+        }
+    }
+
+    fn forget_if_temporary(&mut self, Change { path, .. }: &Change) {
+        let last = self.files.get(path).and_then(|file| file.writes.back());
+        if last.is_some_and(|last| self.rested < last.rested + TEMPORARY) {
+            self.files.remove(path);
+        }
+    }
+
+    fn record(&mut self, Change { path, kind, file_bytes }: &Change, number: usize, now: Instant) {
+        let new = File { writes: VecDeque::new(), changed_at: now, is_empty: false };
+        let file = self.files.entry(path.clone()).or_insert(new);
+        let may_grow = file.is_empty || now < file.changed_at + WRITE_GAP;
+        let is_continued = file.changed_at == self.observed_at || (*kind == ChangeKind::Grown && may_grow);
+
+        let is_small = is_small(*file_bytes);
+        match file.writes.back_mut().filter(|_| is_continued) {
+            Some(last) => last.is_small = is_small,
+            None => file.writes.push_back(Write { begun_at: now, rested: self.rested, is_small, number }),
+        }
+        file.writes.drain(..file.writes.len().saturating_sub(RECENT_WRITES + 1));
+        file.changed_at = now;
+        file.is_empty = *file_bytes == Some(0);
+    }
+
+    pub(super) fn series(&self) -> Vec<Series> {
+        let mut series = Vec::new();
+        let mut namesakes: BTreeMap<_, BTreeMap<_, Series>> = BTreeMap::new();
+        for (path, file) in &self.files {
+            if file.writes.len() > 1 {
+                series.push(file.writes.iter().copied().collect());
+            } else {
+                let by_file_name = namesakes.entry(without_versions(path)).or_default();
+                by_file_name.entry(path.file_name()).or_default().extend(&file.writes);
+            }
+        }
+
+        for by_file_name in namesakes.into_values() {
+            // `step-500/shard-1` is followed by `step-1000/shard-1`, and not by `step-500/shard-2`.
+            if by_file_name.values().any(|writes| writes.len() > 1) {
+                series.extend(by_file_name.into_values().flat_map(join));
+            } else {
+                series.extend(join(by_file_name.into_values().flatten().collect()));
+            }
+        }
+        series
+    }
+}
+
+/// A version may be a number, a hash or a UUID.
+fn without_versions(path: &Path) -> Vec<u8> {
+    let is_hash = |word: &str| word.len() >= 4 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let path = path.to_string_lossy();
+    let words = path.split(['/', '-', '_', '.']).map(|word| if is_hash(word) { "0" } else { word });
+    without_numbers(&words.collect::<PathBuf>())
+}
+
+/// Makes a series of files whose names differ only in numbers. While they follow each other faster than the first has
+/// come, they may also be the shards of one checkpoint, so each is a series of its own too.
+fn join(mut writes: Vec<Write>) -> Vec<Series> {
+    writes.sort();
+    writes.dedup_by_key(|write| write.begun_at);
+    let [first, .., last] = writes[..] else { return vec![writes] };
+
+    let may_be_shards = last.rested - first.rested < first.rested.min(MAX_SHARD_SPAN);
+    let shards = writes.iter().filter(|_| may_be_shards).map(|write| vec![*write]);
+    shards.chain([writes.clone()]).collect()
+}
