@@ -15,6 +15,8 @@ use crate::folder::Change;
 
 /// A first checkpoint may have this many pauses of the longest kind.
 const MAX_FIRST_PAUSES: u32 = 4;
+/// Writes that follow each other faster are parts of one checkpoint.
+const MIN_TRAINING: Duration = Duration::from_millis(500);
 
 /// All durations are values of [`History::rested`], so that a slow write is no pause.
 #[derive(Debug)]
@@ -58,11 +60,15 @@ impl Cycle {
         }
     }
 
-    /// Returns whether each series that was written `since` then was written twice. Once is not enough, because the
-    /// checkpoint may have further files that have not appeared yet.
+    /// Returns whether each file that was written `since` then was written twice. Once is not enough, because the
+    /// checkpoint may have further files that have not appeared yet. Nor is a series, because it may be one of shards.
     pub(super) fn has_repeated(&self, since: Instant) -> bool {
-        let count = |series: &Series| series.iter().filter(|write| write.begun_at > since).count();
-        self.series.iter().map(count).filter(|count| *count > 0).min() >= Some(2)
+        self.history.counts_since(since).filter(|count| *count > 0).min() >= Some(2)
+    }
+
+    /// Returns whether a new series has appeared `since` then.
+    pub(super) fn has_debut(&self, since: Instant) -> bool {
+        self.series.iter().any(|series| matches!(series[..], [only] if only.begun_at > since))
     }
 
     /// Returns whether a file of the earlier checkpoints is still awaited.
@@ -179,7 +185,12 @@ impl<'a> Laps<'a> {
     /// Returns how long to wait for a file that has followed earlier writes of the series, but not yet its last.
     fn expect_file(&self, patience: Duration) -> Option<Range<Duration>> {
         let mut pauses = self.pauses();
-        let long = nearly(self.training(&pauses));
+        let training = self.training(&pauses);
+        if training < MIN_TRAINING {
+            return None;
+        }
+
+        let long = nearly(training);
         pauses.retain(|pause| pause.end - pause.start >= long);
         let checkpoint = |write: &Write| pauses.partition_point(|pause| pause.end <= write.rested);
         let follows = |other: &Write| {

@@ -3,6 +3,7 @@
 use std::cell::{Ref, RefCell};
 
 use anyhow::anyhow;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::Runner;
@@ -21,13 +22,21 @@ pub(super) struct Every<'a> {
     pace: RefCell<Pace>,
     /// The folder at the last look.
     listing: RefCell<Listing>,
+    /// A save begins right after a look, because restless files are copied as they are at that instant.
+    looked: Notify,
 }
 
 impl<'a> Every<'a> {
     /// Returns `None` without `--every`.
     pub(super) fn new(runner: &'a Runner, token: u64, restored: &Listing) -> Option<Self> {
         let pace = Pace::new(runner.args.every?, Instant::now());
-        Some(Self { runner, token, pace: RefCell::new(pace), listing: RefCell::new(restored.clone()) })
+        Some(Self {
+            runner,
+            token,
+            pace: RefCell::new(pace),
+            listing: RefCell::new(restored.clone()),
+            looked: Notify::new(),
+        })
     }
 
     fn pace(&self) -> Ref<'_, Pace> {
@@ -40,6 +49,7 @@ impl<'a> Every<'a> {
             loop {
                 let begun = Instant::now();
                 self.look();
+                self.looked.notify_waiters();
                 sleep(SHORT_REST.max(PAUSES_PER_LISTING * begun.elapsed())).await;
             }
         };
@@ -70,7 +80,7 @@ impl<'a> Every<'a> {
     async fn keep_saving(&self) -> ! {
         let mut reported_at: Option<Instant> = None;
         loop {
-            sleep(SHORT_REST).await;
+            self.looked.notified().await;
             if self.pace().wants_save() {
                 self.attempt().await;
             }

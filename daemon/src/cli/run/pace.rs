@@ -57,6 +57,7 @@ struct Stop {
     /// For each of [`Pace::groups`].
     was_writing: [bool; 3],
     had_unfinished_file: bool,
+    lacked_file: bool,
 }
 
 /// How the command has ended, after it was told to stop or by itself.
@@ -310,6 +311,7 @@ impl Pace {
             at: now,
             was_writing: self.groups().map(is_writing),
             had_unfinished_file: self.has_unfinished_file(REST),
+            lacked_file: self.cycle.lacks_file(),
         });
     }
 
@@ -329,6 +331,10 @@ impl Pace {
             return false;
         }
         if self.awaits_next_file() && self.calm.changed_at <= stop.at {
+            return false;
+        }
+        // The command has given up a checkpoint, and has not saved under another name instead.
+        if stop.lacked_file && self.cycle.lacks_file() && !self.cycle.has_debut(stop.at) {
             return false;
         }
 

@@ -55,7 +55,7 @@ pub(super) struct History {
     /// Also those that were removed, because a program may keep only the newest of a series.
     files: BTreeMap<PathBuf, File>,
     observed_at: Instant,
-    /// The time since the program's start, without that in which it has written large files.
+    /// The time since the program's start, without that in which it has written large or new files.
     pub(super) rested: Duration,
     /// Whether no file was forgotten for lack of room.
     pub(super) is_complete: bool,
@@ -67,7 +67,8 @@ impl History {
     }
 
     pub(super) fn observe(&mut self, changes: &[Change], now: Instant) {
-        if !changes.iter().any(|change| is_large(change.file_bytes)) {
+        let is_work = |change: &Change| is_large(change.file_bytes) || !self.files.contains_key(&change.path);
+        if !changes.iter().any(is_work) {
             self.rested += now - self.observed_at;
         }
         for (number, change) in changes.iter().filter(|change| change.file_bytes.is_some()).enumerate() {
@@ -107,6 +108,11 @@ impl History {
         file.writes.drain(..file.writes.len().saturating_sub(RECENT_WRITES + 1));
         file.changed_at = now;
         file.is_empty = *file_bytes == Some(0);
+    }
+
+    /// Returns how often each file was written `since` then.
+    pub(super) fn counts_since(&self, since: Instant) -> impl Iterator<Item = usize> {
+        self.files.values().map(move |file| file.writes.iter().filter(|write| write.begun_at > since).count())
     }
 
     pub(super) fn series(&self) -> Vec<Series> {

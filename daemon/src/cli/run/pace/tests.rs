@@ -291,6 +291,26 @@ fn a_program_whose_names_never_repeat_is_saved_after_a_slow_start() {
 }
 
 #[test]
+fn the_numbered_files_of_one_checkpoint_are_not_taken_for_many_checkpoints() {
+    for (files_per_look, idle) in [(130, 0), (420, 0), (130, 1)] {
+        let mut looks = Vec::new();
+        for epoch in 0..8 {
+            looks.extend(vec![Look { changes: Vec::new(), epoch: Some(epoch) }; 150]);
+            let path = |file| format!("step{epoch}/layer{}/{}", file / 50, file % 50);
+            let changes: Vec<_> =
+                (0..1500).map(|file| change(&path(file), ChangeKind::Written, 10)).collect();
+            for changes in changes.chunks(files_per_look) {
+                looks.push(Look { changes: changes.to_vec(), epoch: None });
+                looks.extend(vec![Look::default(); idle]);
+            }
+        }
+
+        let saved: Vec<_> = Run::of(&looks, 100, 1).saves.into_iter().map(|(_, epoch)| epoch).collect();
+        assert_eq!(saved, [1, 2, 3, 4, 5, 6, 7].map(Some), "{files_per_look}, {idle}");
+    }
+}
+
+#[test]
 fn a_program_with_more_files_than_are_remembered_is_saved() {
     let names: Vec<String> =
         (1..=6000).map(|number| format!("{number:b}").replace('0', "x").replace('1', "y")).collect();
@@ -299,14 +319,8 @@ fn a_program_with_more_files_than_are_remembered_is_saved() {
     assert!(saved_writes(&writes).contains(&18));
 }
 
-#[test]
-fn no_file_is_blamed_for_the_delay_after_a_long_pause() {
-    let mut run = Run::of(&[], 50, 1);
-    let quick = Program { training: 30, files: 1, write: 1, gap: 0 };
-    let settings = Look { changes: vec![change("settings", ChangeKind::Written, 10)], epoch: None };
-    let mut looks = [vec![settings], vec![Look::default(); 400]].concat();
-    looks.extend(quick.looks(40, &mut ChaCha8Rng::seed_from_u64(0)));
-
+fn assert_never_overdue(looks: &[Look], every: u32) {
+    let mut run = Run::of(&[], every, 1);
     for look in looks {
         run.look(&look.changes);
         assert!(!run.pace.is_overdue());
@@ -314,6 +328,34 @@ fn no_file_is_blamed_for_the_delay_after_a_long_pause() {
             run.pace.on_saved(run.now, run.now);
         }
     }
+}
+
+#[test]
+fn no_file_is_blamed_for_the_delay_after_a_long_pause() {
+    let quick = Program { training: 30, files: 1, write: 1, gap: 0 };
+    let settings = Look { changes: vec![change("settings", ChangeKind::Written, 10)], epoch: None };
+    let mut looks = [vec![settings], vec![Look::default(); 400]].concat();
+    looks.extend(quick.looks(40, &mut ChaCha8Rng::seed_from_u64(0)));
+
+    assert_never_overdue(&looks, 50);
+}
+
+#[test]
+fn no_file_is_blamed_for_the_wait_for_another() {
+    let mut looks = vec![Look::default(); 2000];
+    add_busy_file(&mut looks, ChangeKind::Written, 25);
+    looks[1000].changes.push(change("model", ChangeKind::Written, 10));
+
+    assert_never_overdue(&looks, 10);
+}
+
+#[test]
+fn a_temporary_file_is_not_taken_for_the_beginning_of_a_checkpoint() {
+    let mut looks = vec![Look::default(); 1030];
+    looks[1000].changes.push(change("part", ChangeKind::Written, 10));
+    looks[1001].changes.push(change("part", ChangeKind::Removed, 10));
+    add_busy_file(&mut looks, ChangeKind::Written, 25);
+    assert!(Run::of(&looks, 10, 1).saves.iter().any(|(at, _)| *at > 1001));
 }
 
 #[test]
@@ -368,6 +410,22 @@ fn a_stop_never_saves_a_checkpoint_that_it_has_cut_off() {
 }
 
 #[test]
+fn a_command_that_only_completes_its_present_file_is_not_saved_unless_it_adds_a_new_one() {
+    let program = Program { training: 80, files: 2, write: 20, gap: 0 };
+    let mut looks = program.looks(4, &mut ChaCha8Rng::seed_from_u64(0));
+    let look = |path, kind| Look { changes: vec![change(path, kind, LARGE)], epoch: None };
+    looks.push(look("0", ChangeKind::Written));
+    let stop = |last: Look| {
+        let afterwards = [vec![look("0", ChangeKind::Grown); 19], vec![last]].concat();
+        Run::of(&looks, 100_000, 1).stop(&afterwards, Exit::Obeyed)
+    };
+
+    assert!(!stop(Look::default()));
+    assert!(stop(look("1", ChangeKind::Written)));
+    assert!(stop(look("interrupted", ChangeKind::Written)));
+}
+
+#[test]
 fn a_stop_does_not_save_a_write_that_had_stalled_for_a_moment() {
     let piece = Look { changes: vec![change("model", ChangeKind::Grown, LARGE)], epoch: None };
     let mut looks = vec![piece.clone(); 5];
@@ -410,6 +468,20 @@ fn a_crash_saves_a_folder_that_is_busy_by_nature_but_not_one_long_write() {
     assert!(!crashes(50, 100, &new_files));
     assert!(!crashes(36_000, 1000, &new_files));
     assert!(!crashes(50, 1000, &|_| change("model", ChangeKind::Grown, 10)));
+}
+
+#[test]
+fn a_crash_does_not_save_a_starved_folder_that_lacks_a_file() {
+    let mut looks = vec![Look::default(); 1300];
+    for cycle in looks.chunks_mut(130) {
+        cycle[90].changes.push(change("model", ChangeKind::Written, LARGE));
+        cycle[120].changes.push(change("optimizer", ChangeKind::Written, LARGE));
+    }
+    // No read fits into a pause.
+    let crashes = |end: usize| Run::of(&looks[..end], 10, 1000).pace.wants_last_save(Exit::Crashed);
+
+    assert!(crashes(1300));
+    assert!(!crashes(1280));
 }
 
 #[test]
