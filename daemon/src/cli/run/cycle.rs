@@ -21,7 +21,7 @@ const MIN_TRAINING: Duration = Duration::from_millis(500);
 /// All durations are values of [`History::rested`], so that a slow write is no pause.
 #[derive(Debug)]
 pub(super) struct Cycle {
-    history: History,
+    pub(super) history: History,
     series: Vec<Series>,
     /// How long a file is awaited if the program's training pauses do not tell.
     patience: Duration,
@@ -114,7 +114,7 @@ impl Cycle {
     fn known_lap(&self) -> Option<Duration> {
         let may_be_shard = |write: Write| self.series.iter().any(|series| series[..] == [write]);
         let lap = |series: &Series| match series[..] {
-            [_, .., previous, last] if !last.is_small && !may_be_shard(last) => {
+            [_, .., previous, last] if !last.is_small() && !may_be_shard(last) => {
                 Some(last.rested - previous.rested)
             }
             _ => None,
@@ -166,7 +166,7 @@ impl<'a> Laps<'a> {
     /// Ignores small files that are written more often, such as metrics, which would cut up the training pauses.
     fn pauses(&self) -> Vec<Range<Duration>> {
         let is_report =
-            |writes: &[Write]| writes.len() > self.writes.len() && writes.iter().all(|write| write.is_small);
+            |writes: &[Write]| writes.len() > self.writes.len() && writes.iter().all(Write::is_small);
         let shares = self.all.iter().map(|other| self.share_of(other)).filter(|writes| !is_report(writes));
         let moments: BTreeSet<Duration> = shares.flatten().map(|write| write.rested).collect();
         pauses_between(&moments).collect()

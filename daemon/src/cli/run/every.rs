@@ -6,9 +6,9 @@ use anyhow::anyhow;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::Runner;
 use super::pace::{Exit, MAX_UNREST, Pace};
 use super::pauses::SHORT_REST;
+use super::{Runner, log};
 use crate::cli::checkpoints::report_failed_put;
 use crate::folder::{Changed, Listing, Source};
 
@@ -100,7 +100,14 @@ impl<'a> Every<'a> {
 
     async fn attempt(&self) {
         let begun = Instant::now();
-        let Err(error) = self.save().await else {
+        let scanned = self.scan();
+        // A restless file's next write may have begun before it was copied.
+        self.look();
+        if scanned.is_ok() && !self.pace().wants_save() {
+            return;
+        }
+
+        let Err(error) = self.save(scanned).await else {
             return self.pace.borrow_mut().on_saved(begun, Instant::now());
         };
 
@@ -118,17 +125,23 @@ impl<'a> Every<'a> {
     /// Saves the folder of a command that has ended, unless the end may have cut off a write.
     pub(super) async fn conclude(&self, exit: Exit) {
         self.look();
-        if self.pace().wants_last_save(exit)
-            && let Err(error) = self.save().await
-        {
-            self.report(&error).await;
+        if self.pace().wants_last_save(exit) {
+            if let Err(error) = self.save(self.scan()).await {
+                self.report(&error).await;
+            }
+        } else if self.pace().has_unsaved_changes() {
+            log("the last changes are not saved, because they may be an unfinished checkpoint");
         }
     }
 
-    async fn save(&self) -> anyhow::Result<()> {
+    fn scan(&self) -> anyhow::Result<Source> {
         let dir = &self.runner.dir;
         let listing = self.listing.borrow().clone();
-        let source = Source::scan_live(&dir.path, &dir.exclude, listing, self.pace().restless())?;
+        Source::scan_live(&dir.path, &dir.exclude, listing, self.pace().restless())
+    }
+
+    async fn save(&self, scanned: anyhow::Result<Source>) -> anyhow::Result<()> {
+        let source = scanned?;
         if source.bytes() > 0 {
             self.runner.save(self.token, source).await?;
         }

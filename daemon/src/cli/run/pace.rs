@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::cycle::Cycle;
 use super::pauses::{Aging, Pauses, REST, SHORT_REST, max_rest};
-use super::series::{WRITE_GAP, is_large, is_small};
+use super::series::{WRITE_GAP, Write, is_large, is_small};
 use crate::folder::{Change, ChangeKind};
 
 /// A file is restless after an activity of this length that is more than one write.
@@ -244,6 +244,10 @@ impl Pace {
         })
     }
 
+    pub(super) fn has_unsaved_changes(&self) -> bool {
+        self.unsaved.is_some()
+    }
+
     /// Returns whether a save should begin now.
     pub(super) fn wants_save(&self) -> bool {
         if self.unsaved.is_none()
@@ -326,15 +330,19 @@ impl Pace {
     }
 
     fn is_whole_after(&self, stop: Stop, exit: Exit) -> bool {
-        let has_written_on = |pauses: &Pauses| pauses.changed_after > stop.at + REST;
-        if stop.had_unfinished_file && !has_written_on(&self.all) {
-            return false;
-        }
         if self.awaits_next_file() && self.calm.changed_at <= stop.at {
             return false;
         }
         // The command has given up a checkpoint, and has not saved under another name instead.
         if stop.lacked_file && self.cycle.lacks_file() && !self.cycle.has_debut(stop.at) {
+            return false;
+        }
+        if self.has_whole_reply(stop, exit) {
+            return true;
+        }
+
+        let has_written_on = |pauses: &Pauses| pauses.changed_after > stop.at + REST;
+        if stop.had_unfinished_file && !has_written_on(&self.all) {
             return false;
         }
 
@@ -347,6 +355,14 @@ impl Pace {
             // The writes since are a last save, unless they are the end of one that the signal has cut off.
             !was_writing || has_written_on(pauses) || exit == Exit::Obeyed
         })
+    }
+
+    /// Returns whether the files themselves show that the command has saved since the `stop`, however quickly.
+    fn has_whole_reply(&self, stop: Stop, exit: Exit) -> bool {
+        let history = &self.cycle.history;
+        let has_replied = history.counts_since(stop.at).any(|count| count > 0);
+        let is_trusted = |write: &Write| exit == Exit::Obeyed && write.begun_at > stop.at;
+        has_replied && !self.cycle.lacks_file() && history.has_usual_sizes(stop.at - REST, is_trusted)
     }
 
     /// Returns whether the folder is busy by nature, and not with one long write. Then the command's end is the only

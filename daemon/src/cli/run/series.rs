@@ -19,6 +19,9 @@ const TEMPORARY: Duration = Duration::from_secs(1);
 const MAX_SHARD_SPAN: Duration = Duration::from_secs(120);
 /// A larger file is no mere report.
 const MAX_SMALL_BYTES: u64 = 4 << 20;
+/// A file of up to this size is written in one piece.
+const PAGE_BYTES: u64 = 4096;
+const SIZE_TOLERANCE_DIVISOR: u64 = 1000;
 const MAX_FILES: usize = 1024;
 
 pub(super) fn is_small(file_bytes: Option<u64>) -> bool {
@@ -34,9 +37,20 @@ pub(super) struct Write {
     pub(super) begun_at: Instant,
     /// The value of [`History::rested`] then.
     pub(super) rested: Duration,
-    pub(super) is_small: bool,
+    /// The file's size at its end.
+    bytes: u64,
     /// Tells apart the writes of one look.
     number: usize,
+}
+
+impl Write {
+    pub(super) fn is_small(&self) -> bool {
+        is_small(Some(self.bytes))
+    }
+
+    fn has_size_of(&self, other: &Self) -> bool {
+        self.bytes.abs_diff(other.bytes) <= other.bytes / SIZE_TOLERANCE_DIVISOR
+    }
 }
 
 /// Oldest first, and never empty.
@@ -47,7 +61,6 @@ struct File {
     /// Oldest first. There is one more than the recent ones, to tell that the file is written more often than another.
     writes: VecDeque<Write>,
     changed_at: Instant,
-    is_empty: bool,
 }
 
 #[derive(Debug)]
@@ -95,24 +108,45 @@ impl History {
     }
 
     fn record(&mut self, Change { path, kind, file_bytes }: &Change, number: usize, now: Instant) {
-        let new = File { writes: VecDeque::new(), changed_at: now, is_empty: false };
+        let new = File { writes: VecDeque::new(), changed_at: now };
         let file = self.files.entry(path.clone()).or_insert(new);
-        let may_grow = file.is_empty || now < file.changed_at + WRITE_GAP;
+        let may_grow =
+            file.writes.back().is_some_and(|last| last.bytes == 0) || now < file.changed_at + WRITE_GAP;
         let is_continued = file.changed_at == self.observed_at || (*kind == ChangeKind::Grown && may_grow);
 
-        let is_small = is_small(*file_bytes);
+        let bytes = file_bytes.unwrap_or_default();
         match file.writes.back_mut().filter(|_| is_continued) {
-            Some(last) => last.is_small = is_small,
-            None => file.writes.push_back(Write { begun_at: now, rested: self.rested, is_small, number }),
+            Some(last) => last.bytes = bytes,
+            None => file.writes.push_back(Write { begun_at: now, rested: self.rested, bytes, number }),
         }
         file.writes.drain(..file.writes.len().saturating_sub(RECENT_WRITES + 1));
         file.changed_at = now;
-        file.is_empty = *file_bytes == Some(0);
     }
 
     /// Returns how often each file was written `since` then.
     pub(super) fn counts_since(&self, since: Instant) -> impl Iterator<Item = usize> {
         self.files.values().map(move |file| file.writes.iter().filter(|write| write.begun_at > since).count())
+    }
+
+    /// Returns whether no file that has changed `since` then seems cut short, because each has the size of an earlier
+    /// version. A file without one passes if it `is_trusted`.
+    pub(super) fn has_usual_sizes(&self, since: Instant, is_trusted: impl Fn(&Write) -> bool) -> bool {
+        let mut versions: BTreeMap<_, Vec<Write>> = BTreeMap::new();
+        for (path, file) in &self.files {
+            versions.entry(without_versions(path)).or_default().extend(&file.writes);
+        }
+
+        self.files.iter().filter(|(_, file)| file.changed_at >= since).all(|(path, file)| {
+            let last = file.writes[file.writes.len() - 1];
+            let mut earlier = versions[&without_versions(path)]
+                .iter()
+                .filter(|write| write.begun_at < last.begun_at)
+                .peekable();
+            let is_first = earlier.peek().is_none();
+            (1..=PAGE_BYTES).contains(&last.bytes)
+                || (is_first && is_trusted(&last))
+                || earlier.any(|write| last.has_size_of(write))
+        })
     }
 
     pub(super) fn series(&self) -> Vec<Series> {

@@ -55,7 +55,8 @@ impl Program {
                 looks.extend(idle(None, if file > 0 { self.gap } else { 0 }));
                 for piece in 0..self.write {
                     let kind = if piece == 0 { ChangeKind::Shrunk } else { ChangeKind::Grown };
-                    looks.push(Look { changes: vec![change(&file.to_string(), kind, LARGE)], epoch: None });
+                    let bytes = LARGE * u64::from(piece + 1) / u64::from(self.write);
+                    looks.push(Look { changes: vec![change(&file.to_string(), kind, bytes)], epoch: None });
                 }
             }
             looks.extend(idle(Some(epoch), self.training + rng.random_range(0..=self.training / 5)));
@@ -423,6 +424,23 @@ fn a_command_that_only_completes_its_present_file_is_not_saved_unless_it_adds_a_
     assert!(!stop(Look::default()));
     assert!(stop(look("1", ChangeKind::Written)));
     assert!(stop(look("interrupted", ChangeKind::Written)));
+}
+
+#[test]
+fn a_quick_reply_to_a_stop_right_after_a_checkpoint_is_saved_if_its_files_have_their_usual_sizes() {
+    let program = Program { training: 80, files: 2, write: 2, gap: 1 };
+    let looks = program.looks(4, &mut ChaCha8Rng::seed_from_u64(0));
+    let end = looks.iter().rposition(|look| look.epoch.is_none()).unwrap() + 1;
+    let reply = &looks[end - 5..end];
+    let stop = |afterwards: &[Look], exit| Run::of(&looks[..end + 2], 100_000, 1).stop(afterwards, exit);
+
+    for exit in [Exit::Obeyed, Exit::Interrupted] {
+        assert!(stop(reply, exit));
+        assert!(!stop(&reply[..4], exit));
+    }
+    let elsewhere = [Look { changes: vec![change("interrupted", ChangeKind::Written, LARGE)], epoch: None }];
+    assert!(stop(&elsewhere, Exit::Obeyed));
+    assert!(!stop(&elsewhere, Exit::Interrupted));
 }
 
 #[test]
