@@ -66,11 +66,6 @@ impl Cycle {
         self.history.counts_since(since).filter(|count| *count > 0).min() >= Some(2)
     }
 
-    /// Returns whether a new series has appeared `since` then.
-    pub(super) fn has_debut(&self, since: Instant) -> bool {
-        self.series.iter().any(|series| matches!(series[..], [only] if only.begun_at > since))
-    }
-
     /// Returns whether a file of the earlier checkpoints is still awaited.
     pub(super) fn lacks_file(&self) -> bool {
         self.known_file_waits.iter().any(|wait| wait.contains(&self.history.rested))

@@ -333,11 +333,11 @@ impl Pace {
         if self.awaits_next_file() && self.calm.changed_at <= stop.at {
             return false;
         }
-        // The command has given up a checkpoint, and has not saved under another name instead.
-        if stop.lacked_file && self.cycle.lacks_file() && !self.cycle.has_debut(stop.at) {
+        let has_replied = self.cycle.history.counts_since(stop.at).any(|count| count > 0);
+        if stop.lacked_file && !has_replied {
             return false;
         }
-        if self.has_whole_reply(stop, exit) {
+        if has_replied && self.has_whole_reply(stop, exit) {
             return true;
         }
 
@@ -357,12 +357,12 @@ impl Pace {
         })
     }
 
-    /// Returns whether the files themselves show that the command has saved since the `stop`, however quickly.
+    /// Returns whether the files themselves show that the writes since the `stop` are a last save, however quick.
     fn has_whole_reply(&self, stop: Stop, exit: Exit) -> bool {
-        let history = &self.cycle.history;
-        let has_replied = history.counts_since(stop.at).any(|count| count > 0);
-        let is_trusted = |write: &Write| exit == Exit::Obeyed && write.begun_at > stop.at;
-        has_replied && !self.cycle.lacks_file() && history.has_usual_sizes(stop.at - REST, is_trusted)
+        let is_deliberate = exit == Exit::Obeyed;
+        let is_trusted = |write: &Write| is_deliberate && write.begun_at > stop.at;
+        (is_deliberate || !self.cycle.lacks_file())
+            && self.cycle.history.has_usual_sizes(stop.at - REST, is_trusted)
     }
 
     /// Returns whether the folder is busy by nature, and not with one long write. Then the command's end is the only
