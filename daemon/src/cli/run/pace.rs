@@ -333,8 +333,10 @@ impl Pace {
         if self.awaits_next_file() && self.calm.changed_at <= stop.at {
             return false;
         }
-        let has_replied = self.cycle.history.counts_since(stop.at).any(|count| count > 0);
-        if stop.lacked_file && !has_replied {
+        // The changes of the first moments may have been made before the signal arrived.
+        let has_begun_write = self.cycle.history.counts_since(stop.at).any(|count| count > 0);
+        let has_replied = has_begun_write && self.all.changed_after >= stop.at + SHORT_REST;
+        if stop.lacked_file && self.cycle.lacks_file() && !has_replied {
             return false;
         }
         if has_replied && self.has_whole_reply(stop, exit) {

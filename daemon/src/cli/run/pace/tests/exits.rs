@@ -55,7 +55,8 @@ fn a_quick_reply_to_a_stop_right_after_a_checkpoint_is_saved_if_its_files_have_t
         assert!(stop(reply, exit));
         assert!(!stop(&reply[..4], exit));
     }
-    let elsewhere = [Look { changes: vec![change("interrupted", ChangeKind::Written, LARGE)], epoch: None }];
+    let written = Look { changes: vec![change("interrupted", ChangeKind::Written, LARGE)], epoch: None };
+    let elsewhere = [Look::default(), written];
     assert!(stop(&elsewhere, Exit::Obeyed));
     assert!(!stop(&elsewhere, Exit::Interrupted));
 }
@@ -69,6 +70,19 @@ fn a_reply_that_directly_follows_the_checkpoint_in_progress_is_saved() {
 
     for exit in [Exit::Obeyed, Exit::Interrupted] {
         assert!(Run::of(&looks[..end - 10], 100_000, 1).stop(&afterwards, exit), "{exit:?}");
+    }
+}
+
+#[test]
+fn the_files_that_are_written_until_the_signal_arrives_are_no_reply() {
+    let file = |name: &str| Look { changes: vec![change(name, ChangeKind::Written, 10)], epoch: None };
+    let checkpoint = ["a", "b", "c", "d"].map(file);
+    let epoch = [&vec![Look::default(); 100], &checkpoint[..]].concat();
+
+    for (epochs, exit) in [(1, Exit::Interrupted), (4, Exit::Interrupted), (4, Exit::Obeyed)] {
+        let looks = vec![epoch.clone(); epochs].concat();
+        let run = Run::of(&looks[..looks.len() - 2], 100_000, 1);
+        assert!(!run.stop(&checkpoint[2..3], exit), "{epochs}, {exit:?}");
     }
 }
 
