@@ -36,6 +36,10 @@ pub(super) fn nearly(longest: Duration) -> Duration {
     longest * 3 / 4
 }
 
+fn length(pause: &Range<Duration>) -> Duration {
+    pause.end - pause.start
+}
+
 fn pauses_between(moments: &BTreeSet<Duration>) -> impl Iterator<Item = Range<Duration>> {
     moments.iter().zip(moments.iter().skip(1)).map(|(start, end)| *start..*end)
 }
@@ -82,7 +86,7 @@ impl Cycle {
     /// first write of a file, or the second if the program also writes it at its start.
     fn expect_new_files(&self) -> Vec<Range<Duration>> {
         let patience = self.known_lap().map_or(self.patience, |lap| nearly(lap).min(self.patience));
-        let wait_after = |training: &Range<Duration>| nearly(training.end - training.start).min(patience);
+        let wait_after = |training: &Range<Duration>| nearly(length(training)).min(patience);
         let mut debuts = BTreeSet::from([Duration::ZERO]);
         let mut waits = Vec::new();
         for series in self.series.iter().filter(|_| self.history.is_complete) {
@@ -95,7 +99,7 @@ impl Cycle {
             }
         }
 
-        if let Some(training) = pauses_between(&debuts).max_by_key(|pause| pause.end - pause.start)
+        if let Some(training) = pauses_between(&debuts).max_by_key(length)
             && let Some(latest) = debuts.last()
         {
             // The limit lets a program be saved whose names never repeat.
@@ -167,40 +171,56 @@ impl<'a> Laps<'a> {
         pauses_between(&moments).collect()
     }
 
-    /// Returns the length of a pause that every lap has. A stall or an evaluation may be longer in some.
-    fn training(&self, pauses: &[Range<Duration>]) -> Duration {
+    /// Returns the longest pause of each lap, if all have one.
+    fn longest(&self, pauses: &[Range<Duration>]) -> Option<Vec<Range<Duration>>> {
         let longest = |[first, second]: &[Write; 2]| {
             let within =
                 pauses.iter().filter(|pause| first.rested <= pause.start && pause.end <= second.rested);
-            within.map(|pause| pause.end - pause.start).max().unwrap_or_default()
+            within.max_by_key(|pause| length(pause)).cloned()
         };
-        self.writes.array_windows().map(longest).min().unwrap_or_default()
+        self.writes.array_windows().map(longest).collect()
     }
 
     /// Returns how long to wait for a file that has followed earlier writes of the series, but not yet its last.
     fn expect_file(&self, patience: Duration) -> Option<Range<Duration>> {
         let mut pauses = self.pauses();
-        let training = self.training(&pauses);
+        let longest = self.longest(&pauses)?;
+        // An evaluation may be longer than the training in some laps.
+        let training = longest.iter().map(length).min()?;
         if training < MIN_TRAINING {
             return None;
         }
 
         let long = nearly(training);
-        pauses.retain(|pause| pause.end - pause.start >= long);
-        let checkpoint = |write: &Write| pauses.partition_point(|pause| pause.end <= write.rested);
+        pauses.retain(|pause| length(pause) >= long);
+        let mut companions =
+            self.all.iter().filter(|other| self.is_as_frequent(other)).map(|other| self.share_of(other));
+        let last = self.writes.last()?;
+        companions
+            .any(|other| self.is_missing(other, &pauses) || self.is_next(other, &longest))
+            .then(|| last.rested..last.rested + long.max(patience))
+    }
+
+    /// Returns whether the `other` writes were part of an earlier checkpoint, but are not of the last one.
+    fn is_missing(&self, other: &[Write], long_pauses: &[Range<Duration>]) -> bool {
+        let checkpoint = |write: &Write| long_pauses.partition_point(|pause| pause.end <= write.rested);
         let follows = |other: &Write| {
             let precedes =
                 |own: &Write| own.begun_at <= other.begun_at && checkpoint(own) == checkpoint(other);
             !self.writes.contains(other) && self.writes.iter().any(precedes)
         };
+        other.last().map(checkpoint) < self.writes.last().map(checkpoint) && other.iter().any(follows)
+    }
 
-        let last = self.writes.last()?;
-        let companions =
-            self.all.iter().filter(|other| self.is_as_frequent(other)).map(|other| self.share_of(other));
-        let mut missing =
-            companions.filter(|writes| writes.iter().all(|write| checkpoint(write) < checkpoint(last)));
-        missing
-            .any(|writes| writes.iter().any(follows))
-            .then(|| last.rested..last.rested + long.max(patience))
+    /// Returns whether each lap has one of the `other` writes, and most have it before their `longest` pause. That tells
+    /// their order even where the pause between the two is nearly as long as the training.
+    fn is_next(&self, other: &[Write], longest: &[Range<Duration>]) -> bool {
+        let is_within = |([first, second], write): (&[Write; 2], &Write)| {
+            (first.rested + MIN_TRAINING..second.rested).contains(&write.rested)
+        };
+        let alternates =
+            other.len() == longest.len() && self.writes.array_windows().zip(other).all(is_within);
+        let early = other.iter().zip(longest).filter(|(write, pause)| write.rested <= pause.start).count();
+        alternates && 2 * early > other.len()
     }
 }

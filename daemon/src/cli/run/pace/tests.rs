@@ -368,6 +368,16 @@ fn the_first_stall_inside_a_checkpoint_is_not_taken_for_its_end() {
 }
 
 #[test]
+fn a_usual_pause_inside_a_checkpoint_is_waited_out_after_an_even_shorter_training() {
+    let trainings = [30, 30, 30, 30, 20, 30, 30, 30, 30, 30];
+    let epochs =
+        trainings.map(|training| -> [(usize, &[&str]); 2] { [(training, &["model"]), (25, &["state"])] });
+    let saved = saved_writes(epochs.as_flattened());
+    let later: Vec<u32> = saved.into_iter().filter(|number| *number > 1).collect();
+    assert!(!later.is_empty() && later.iter().all(|number| number % 2 == 1), "{later:?}");
+}
+
+#[test]
 fn a_write_at_the_start_exposes_no_checkpoint_with_a_long_pause_inside() {
     let first_files: [&[&str]; 4] = [&["settings"], &["model"], &["optimizer"], &["model", "optimizer"]];
     for first in first_files {
