@@ -112,7 +112,11 @@ impl History {
         let file = self.files.entry(path.clone()).or_insert(new);
         let may_grow =
             file.writes.back().is_some_and(|last| last.bytes == 0) || now < file.changed_at + WRITE_GAP;
-        let is_continued = file.changed_at == self.observed_at || (*kind == ChangeKind::Grown && may_grow);
+        let is_continued = match kind {
+            ChangeKind::Grown => may_grow || file.changed_at == self.observed_at,
+            // A small file that changes at every look is rewritten each time.
+            _ => is_large(*file_bytes) && file.changed_at == self.observed_at,
+        };
 
         let bytes = file_bytes.unwrap_or_default();
         match file.writes.back_mut().filter(|_| is_continued) {

@@ -166,6 +166,16 @@ fn a_busy_file_neither_prevents_saves_nor_hides_the_pauses() {
 }
 
 #[test]
+fn a_busy_file_that_misses_one_look_holds_up_no_save() {
+    let mut looks = vec![Look::default(); 300];
+    add_busy_file(&mut looks, ChangeKind::Written, 1);
+    looks[0].changes.push(change("settings", ChangeKind::Written, 10));
+    looks[100].changes.clear();
+    // The pause itself is expected again for 5 s.
+    assert!(Run::of(&looks, 10, 1).saves.iter().any(|(at, _)| (150..170).contains(at)));
+}
+
+#[test]
 fn metrics_every_few_seconds_do_not_draw_the_saves_into_a_checkpoint() {
     for (training, period, gap) in [(400, 50, 70), (150, 30, 50), (400, 50, 120), (400, 100, 150)] {
         let program = Program { training, files: 2, write: 1, gap };
