@@ -13,20 +13,16 @@
 //! ```
 
 mod check;
-mod cycle;
 mod every;
 mod failures;
 mod late;
 mod outage;
 mod output;
 mod owner;
-mod pace;
-mod pauses;
 mod process;
 mod relay;
 mod restore;
 mod saves;
-mod series;
 mod stopping;
 mod watch;
 mod workdir;
@@ -46,12 +42,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub(super) use self::check::is_executable;
+use self::every::Exit;
 use self::failures::Failures;
 use self::late::LAST_PUT_VARIABLE;
 pub(super) use self::late::LastPut;
 use self::output::Output;
 pub(super) use self::owner::restore_lineage;
-use self::pace::Exit;
 pub(super) use self::process::{KEEPER_COMMAND, keep};
 use self::process::{Process, Report, Signals, kill_leftovers};
 use self::relay::Relay;

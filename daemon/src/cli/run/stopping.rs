@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use super::pace::Exit;
+use super::every::Exit;
 use super::process::stops;
 use crate::jobs::{LeaseState, NO_PROGRESS, RELEASED};
 

@@ -1,13 +1,20 @@
 //! Carries out the saves of `--every`, when [`Pace`] says so.
 
+mod cycle;
+mod laps;
+mod pace;
+mod pauses;
+mod series;
+
 use std::cell::{Ref, RefCell};
 
 use anyhow::anyhow;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::pace::{Exit, MAX_UNREST, Pace};
-use super::pauses::SHORT_REST;
+pub(super) use self::pace::Exit;
+use self::pace::{MAX_UNREST, Pace};
+use self::pauses::SHORT_REST;
 use super::{Runner, log};
 use crate::cli::checkpoints::report_failed_put;
 use crate::folder::{Changed, Listing, Source};
@@ -129,7 +136,7 @@ impl<'a> Every<'a> {
             if let Err(error) = self.save(self.scan()).await {
                 self.report(&error).await;
             }
-        } else if self.pace().has_unsaved_changes() {
+        } else if self.pace().has_unsaved_writes() {
             log("the last changes are not saved, because they may be an unfinished checkpoint");
         }
     }

@@ -144,3 +144,14 @@ fn a_crash_does_not_save_a_starved_folder_that_lacks_a_file() {
     assert!(crashes(1300));
     assert!(!crashes(1280));
 }
+
+#[test]
+fn a_log_that_has_grown_is_no_unsaved_write() {
+    let program = Program { training: 80, files: 1, write: 1, gap: 0 };
+    let mut run = Run::of(&program.looks(4, &mut ChaCha8Rng::seed_from_u64(0)), 10, 1);
+    run.pace.observe(&[], false, run.now);
+    assert!(!run.pace.has_unsaved_writes());
+
+    run.look(&[change("0", ChangeKind::Written, LARGE)]);
+    assert!(run.pace.has_unsaved_writes());
+}

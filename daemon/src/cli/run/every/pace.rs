@@ -10,15 +10,19 @@
 //! A quick program's small checkpoint files are restless too. So a save also waits for a long pause of the restless
 //! files, except for those that *chatter*: they change far more often than another restless one.
 
+mod exit;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+pub(crate) use self::exit::Exit;
+use self::exit::Stop;
 use super::cycle::Cycle;
 use super::pauses::{Aging, Pauses, REST, SHORT_REST, max_rest};
-use super::series::{WRITE_GAP, Write, is_large, is_small};
+use super::series::{WRITE_GAP, is_large, is_small};
 use crate::folder::{Change, ChangeKind};
 
 /// A file is restless after an activity of this length that is more than one write.
@@ -34,8 +38,6 @@ const MAX_RESTLESS_FILES: usize = 32;
 pub(super) const MAX_UNREST: Duration = Duration::from_secs(30);
 /// A file that is empty in every pause for this long is meant to be, as a lock file is.
 const MAX_EMPTY_WAIT: Duration = Duration::from_secs(10);
-/// No single checkpoint is written for this long.
-const MAX_WRITE: Duration = Duration::from_secs(600);
 
 /// The changes of one file since its last pause.
 #[derive(Debug)]
@@ -48,29 +50,6 @@ struct Activity {
     rewrites: u32,
     /// The value of [`Pace::bursts`] at its start.
     bursts_before: u32,
-}
-
-/// The folder at the moment at which the command was told to stop.
-#[derive(Debug, Clone, Copy)]
-struct Stop {
-    at: Instant,
-    /// For each of [`Pace::groups`].
-    was_writing: [bool; 3],
-    had_unfinished_file: bool,
-    lacked_file: bool,
-}
-
-/// How the command has ended, after it was told to stop or by itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Exit {
-    /// With 0, unasked.
-    Completed,
-    /// With 0, when it was told to stop.
-    Obeyed,
-    /// In another way, when it was told to stop. It may have saved, or died on the spot.
-    Interrupted,
-    /// It has failed, or was killed.
-    Crashed,
 }
 
 #[derive(Debug)]
@@ -127,10 +106,6 @@ impl Pace {
             last_interrupter: None,
             stop: None,
         }
-    }
-
-    fn groups(&self) -> [&Pauses; 3] {
-        [&self.large, &self.calm, &self.all]
     }
 
     pub(super) fn restless(&self) -> &BTreeSet<PathBuf> {
@@ -244,10 +219,6 @@ impl Pace {
         })
     }
 
-    pub(super) fn has_unsaved_changes(&self) -> bool {
-        self.unsaved.is_some()
-    }
-
     /// Returns whether a save should begin now.
     pub(super) fn wants_save(&self) -> bool {
         if self.unsaved.is_none()
@@ -306,73 +277,6 @@ impl Pace {
 
     fn awaits_emptied_file(&self) -> bool {
         self.activities.values().any(|activity| activity.is_emptied) && !self.has_waited(MAX_EMPTY_WAIT)
-    }
-
-    /// Records that the command gets a signal, after the last look at the folder.
-    pub(super) fn on_stop(&mut self, now: Instant) {
-        let is_writing = |pauses: &Pauses| pauses.rest < pauses.required_rest().min(REST);
-        self.stop = Some(Stop {
-            at: now,
-            was_writing: self.groups().map(is_writing),
-            had_unfinished_file: self.has_unfinished_file(REST),
-            lacked_file: self.cycle.lacks_file(),
-        });
-    }
-
-    /// Returns whether to save what the command has left at its `exit`.
-    pub(super) fn wants_last_save(&self, exit: Exit) -> bool {
-        let is_whole = match (exit, self.stop) {
-            (Exit::Completed, _) => true,
-            (Exit::Crashed, _) | (_, None) => false,
-            (_, Some(stop)) => self.is_whole_after(stop, exit),
-        };
-        self.unsaved.is_some() && (is_whole || self.is_starved())
-    }
-
-    fn is_whole_after(&self, stop: Stop, exit: Exit) -> bool {
-        if self.awaits_next_file() && self.calm.changed_at <= stop.at {
-            return false;
-        }
-        // The changes of the first moments may have been made before the signal arrived.
-        let has_begun_write = self.cycle.history.counts_since(stop.at).any(|count| count > 0);
-        let has_replied = has_begun_write && self.all.changed_after >= stop.at + SHORT_REST;
-        if stop.lacked_file && self.cycle.lacks_file() && !has_replied {
-            return false;
-        }
-        if has_replied && self.has_whole_reply(stop, exit) {
-            return true;
-        }
-
-        let has_written_on = |pauses: &Pauses| pauses.changed_after > stop.at + REST;
-        if stop.had_unfinished_file && !has_written_on(&self.all) {
-            return false;
-        }
-
-        self.groups().into_iter().zip(stop.was_writing).all(|(pauses, was_writing)| {
-            // Without a write, the stop was like a kill.
-            if pauses.changed_at <= stop.at {
-                return pauses.rest >= pauses.required_rest();
-            }
-
-            // The writes since are a last save, unless they are the end of one that the signal has cut off.
-            !was_writing || has_written_on(pauses) || exit == Exit::Obeyed
-        })
-    }
-
-    /// Returns whether the files themselves show that the writes since the `stop` are a last save, however quick.
-    fn has_whole_reply(&self, stop: Stop, exit: Exit) -> bool {
-        let is_deliberate = exit == Exit::Obeyed;
-        let is_trusted = |write: &Write| is_deliberate && write.begun_at > stop.at;
-        (is_deliberate || !self.cycle.lacks_file())
-            && self.cycle.history.has_usual_sizes(stop.at - REST, is_trusted)
-    }
-
-    /// Returns whether the folder is busy by nature, and not with one long write. Then the command's end is the only
-    /// chance to save it, and a restart by hand would find the same files.
-    fn is_starved(&self) -> bool {
-        let Some((first, _)) = self.unsaved else { return false };
-        let has_mostly_waited = self.observed_at - first > (first - self.started_at).min(MAX_WRITE);
-        self.is_overdue() && has_mostly_waited && !self.was_left_unfinished && !self.cycle.lacks_file()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Records a program's writes, and sorts them into *series*: the versions of one file, whether they overwrite each other
 //! or have numbered names. This module does no I/O.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,10 +9,14 @@ use tokio::time::Instant;
 
 use crate::folder::{Change, ChangeKind, without_numbers};
 
-/// So many writes of a series show which others accompany it.
-pub(super) const RECENT_WRITES: usize = 4;
+/// So many of a file's last writes are remembered.
+pub(super) const LAST_WRITES: usize = 16;
+/// Its first writes are too, because they show the order within a checkpoint. One may be from the program's start.
+const FIRST_WRITES: usize = 2;
 /// A file that grows after a pause of this length is written again.
 pub(super) const WRITE_GAP: Duration = Duration::from_secs(2);
+/// A small file may be written in steps, as a database is, so that a few looks see one write.
+const MAX_SMALL_WRITE: Duration = Duration::from_millis(250);
 /// A file that is removed after less rest was a temporary one.
 const TEMPORARY: Duration = Duration::from_secs(1);
 /// The pauses between the shards of one checkpoint add up to less.
@@ -23,6 +27,8 @@ const MAX_SMALL_BYTES: u64 = 4 << 20;
 const PAGE_BYTES: u64 = 4096;
 const SIZE_TOLERANCE_DIVISOR: u64 = 1000;
 const MAX_FILES: usize = 1024;
+/// So many of them are the oldest, which have the first writes of numbered series.
+const FIRST_FILES: usize = 64;
 
 pub(super) fn is_small(file_bytes: Option<u64>) -> bool {
     file_bytes.is_some_and(|bytes| bytes <= MAX_SMALL_BYTES)
@@ -58,8 +64,9 @@ pub(super) type Series = Vec<Write>;
 
 #[derive(Debug)]
 struct File {
-    /// Oldest first. There is one more than the recent ones, to tell that the file is written more often than another.
-    writes: VecDeque<Write>,
+    /// Its path [`without_versions`].
+    name: Vec<u8>,
+    writes: Series,
     changed_at: Instant,
 }
 
@@ -94,36 +101,40 @@ impl History {
 
         if self.files.len() > MAX_FILES {
             let mut times: Vec<Instant> = self.files.values().map(|file| file.changed_at).collect();
-            let (_, forgotten, _) = times.select_nth_unstable(self.files.len() - MAX_FILES - 1);
-            self.files.retain(|_, file| file.changed_at > *forgotten);
+            times.sort_unstable();
+            let excess = &times[FIRST_FILES..][..self.files.len() - MAX_FILES];
+            self.files.retain(|_, file| excess.binary_search(&file.changed_at).is_err());
             self.is_complete = false;
         }
     }
 
     fn forget_if_temporary(&mut self, Change { path, .. }: &Change) {
-        let last = self.files.get(path).and_then(|file| file.writes.back());
+        let last = self.files.get(path).and_then(|file| file.writes.last());
         if last.is_some_and(|last| self.rested < last.rested + TEMPORARY) {
             self.files.remove(path);
         }
     }
 
     fn record(&mut self, Change { path, kind, file_bytes }: &Change, number: usize, now: Instant) {
-        let new = File { writes: VecDeque::new(), changed_at: now };
-        let file = self.files.entry(path.clone()).or_insert(new);
+        let new = || File { name: without_versions(path), writes: Vec::new(), changed_at: now };
+        let file = self.files.entry(path.clone()).or_insert_with(new);
         let may_grow =
-            file.writes.back().is_some_and(|last| last.bytes == 0) || now < file.changed_at + WRITE_GAP;
+            file.writes.last().is_some_and(|last| last.bytes == 0) || now < file.changed_at + WRITE_GAP;
         let is_continued = match kind {
             ChangeKind::Grown => may_grow || file.changed_at == self.observed_at,
-            // A small file that changes at every look is rewritten each time.
-            _ => is_large(*file_bytes) && file.changed_at == self.observed_at,
+            _ if is_large(*file_bytes) => file.changed_at == self.observed_at,
+            // A small file that changes at every look is rewritten again and again.
+            _ => file.writes.last().is_some_and(|last| now < last.begun_at + MAX_SMALL_WRITE),
         };
 
         let bytes = file_bytes.unwrap_or_default();
-        match file.writes.back_mut().filter(|_| is_continued) {
+        match file.writes.last_mut().filter(|_| is_continued) {
             Some(last) => last.bytes = bytes,
-            None => file.writes.push_back(Write { begun_at: now, rested: self.rested, bytes, number }),
+            None => file.writes.push(Write { begun_at: now, rested: self.rested, bytes, number }),
         }
-        file.writes.drain(..file.writes.len().saturating_sub(RECENT_WRITES + 1));
+        if file.writes.len() > FIRST_WRITES + LAST_WRITES {
+            file.writes.remove(FIRST_WRITES);
+        }
         file.changed_at = now;
     }
 
@@ -136,16 +147,14 @@ impl History {
     /// version. A file without one passes if it `is_trusted`.
     pub(super) fn has_usual_sizes(&self, since: Instant, is_trusted: impl Fn(&Write) -> bool) -> bool {
         let mut versions: BTreeMap<_, Vec<Write>> = BTreeMap::new();
-        for (path, file) in &self.files {
-            versions.entry(without_versions(path)).or_default().extend(&file.writes);
+        for file in self.files.values() {
+            versions.entry(&file.name).or_default().extend(&file.writes);
         }
 
-        self.files.iter().filter(|(_, file)| file.changed_at >= since).all(|(path, file)| {
+        self.files.values().filter(|file| file.changed_at >= since).all(|file| {
             let last = file.writes[file.writes.len() - 1];
-            let mut earlier = versions[&without_versions(path)]
-                .iter()
-                .filter(|write| write.begun_at < last.begun_at)
-                .peekable();
+            let mut earlier =
+                versions[&file.name].iter().filter(|write| write.begun_at < last.begun_at).peekable();
             let is_first = earlier.peek().is_none();
             (1..=PAGE_BYTES).contains(&last.bytes)
                 || (is_first && is_trusted(&last))
@@ -158,9 +167,9 @@ impl History {
         let mut namesakes: BTreeMap<_, BTreeMap<_, Series>> = BTreeMap::new();
         for (path, file) in &self.files {
             if file.writes.len() > 1 {
-                series.push(file.writes.iter().copied().collect());
+                series.push(file.writes.clone());
             } else {
-                let by_file_name = namesakes.entry(without_versions(path)).or_default();
+                let by_file_name = namesakes.entry(&file.name).or_default();
                 by_file_name.entry(path.file_name()).or_default().extend(&file.writes);
             }
         }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cycle::{Cycle, nearly};
+use super::cycle::Cycle;
+use super::laps::nearly;
 
 /// A shorter pause is none.
 pub(super) const SHORT_REST: Duration = Duration::from_millis(100);

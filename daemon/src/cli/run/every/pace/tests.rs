@@ -2,6 +2,7 @@
 
 mod exits;
 mod habits;
+mod order;
 
 use std::ops::Range;
 
