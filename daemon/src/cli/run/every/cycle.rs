@@ -27,6 +27,8 @@ pub(super) struct Cycle {
     known_file_waits: Vec<Range<Duration>>,
     /// While a file may follow that has not appeared yet.
     new_file_waits: Vec<Range<Duration>>,
+    /// While a file that ticks during the training has not gone on after a checkpoint.
+    tick_waits: Vec<Range<Duration>>,
 }
 
 impl Cycle {
@@ -37,6 +39,7 @@ impl Cycle {
             patience,
             known_file_waits: Vec::new(),
             new_file_waits: Vec::new(),
+            tick_waits: Vec::new(),
         }
     }
 
@@ -46,6 +49,7 @@ impl Cycle {
             self.series = self.history.series();
             self.known_file_waits = self.expect_known_files();
             self.new_file_waits = self.expect_new_files();
+            self.tick_waits = self.series.iter().filter_map(|series| self.expect_tick(series)).collect();
         }
     }
 
@@ -63,7 +67,7 @@ impl Cycle {
     /// Returns for how long another file has been awaited, if it may still come.
     pub(super) fn waited(&self) -> Option<Duration> {
         let rested = self.history.rested;
-        let waits = self.known_file_waits.iter().chain(&self.new_file_waits);
+        let waits = self.known_file_waits.iter().chain(&self.new_file_waits).chain(&self.tick_waits);
         waits.filter(|wait| wait.contains(&rested)).map(|wait| rested - wait.start).max()
     }
 
@@ -92,6 +96,17 @@ impl Cycle {
             waits.push(*latest..(*latest + wait).min(training.end + MAX_FIRST_PAUSES * wait));
         }
         waits
+    }
+
+    /// A file that ticks, such as a server's database, may also take the last step of a checkpoint.
+    fn expect_tick(&self, series: &Series) -> Option<Range<Duration>> {
+        let [.., previous, last] = series[..] else { return None };
+        // It may also tick only during an evaluation. The wait must then end within the training, which is the longer half.
+        let longest_wait = nearly(Laps::of(series).longest() / 2).min(self.patience);
+        let wait = last.rested..last.rested + longest_wait;
+
+        let is_awaited = self.history.rested < wait.end && self.history.has_stopped_ticking(previous, last);
+        is_awaited.then_some(wait)
     }
 
     /// Returns the time between two checkpoints, once large files have shown it. Small ones may be mere reports.

@@ -60,6 +60,15 @@ impl<'a> Laps<'a> {
         since(other, &self.recent[0])
     }
 
+    /// Returns the length of the longest recent lap.
+    pub(super) fn longest(&self) -> Duration {
+        self.recent
+            .array_windows()
+            .map(|[first, second]| second.rested - first.rested)
+            .max()
+            .unwrap_or_default()
+    }
+
     pub(super) fn is_companion(&self, other: &Series) -> bool {
         let recent = self.recent_of(other);
         let Some(first) = recent.first() else { return false };

@@ -96,8 +96,8 @@ impl<'a> Every<'a> {
                 reported_at = Some(Instant::now());
                 let path = self.runner.dir.path.join(self.pace().obstacle().unwrap_or("".as_ref()));
                 let unrest = anyhow!(
-                    "{} does not rest long enough to be read; write it less often, or if it is not needed to \
-                     resume, leave it out with --exclude",
+                    "{} does not rest long enough to be read; write it less often, or let the program call \
+                     `checkpoint-store put`; use --exclude only for files that no restart needs",
                     path.display()
                 );
                 self.report(&unrest).await;

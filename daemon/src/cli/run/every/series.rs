@@ -17,6 +17,9 @@ const FIRST_WRITES: usize = 2;
 pub(super) const WRITE_GAP: Duration = Duration::from_secs(2);
 /// A small file may be written in steps, as a database is, so that a few looks see one write.
 const MAX_SMALL_WRITE: Duration = Duration::from_millis(250);
+/// A small file *ticks* if it changes so often between two checkpoints, with at least this much time between two ticks.
+const TICKS: usize = 4;
+const MIN_TICK: Duration = Duration::from_millis(500);
 /// A file that is removed after less rest was a temporary one.
 const TEMPORARY: Duration = Duration::from_secs(1);
 /// The pauses between the shards of one checkpoint add up to less.
@@ -68,6 +71,10 @@ struct File {
     name: Vec<u8>,
     writes: Series,
     changed_at: Instant,
+    /// The value of [`History::rested`] then.
+    changed_rested: Duration,
+    /// Those values at its last ticks, oldest first.
+    ticks: Vec<Duration>,
 }
 
 #[derive(Debug)]
@@ -116,7 +123,13 @@ impl History {
     }
 
     fn record(&mut self, Change { path, kind, file_bytes }: &Change, number: usize, now: Instant) {
-        let new = || File { name: without_versions(path), writes: Vec::new(), changed_at: now };
+        let new = || File {
+            name: without_versions(path),
+            writes: Vec::new(),
+            changed_at: now,
+            changed_rested: self.rested,
+            ticks: Vec::new(),
+        };
         let file = self.files.entry(path.clone()).or_insert_with(new);
         let may_grow =
             file.writes.last().is_some_and(|last| last.bytes == 0) || now < file.changed_at + WRITE_GAP;
@@ -136,6 +149,18 @@ impl History {
             file.writes.remove(FIRST_WRITES);
         }
         file.changed_at = now;
+        file.changed_rested = self.rested;
+
+        if is_small(*file_bytes) && file.ticks.last().is_none_or(|last| self.rested >= *last + MIN_TICK) {
+            file.ticks.push(self.rested);
+            file.ticks.drain(..file.ticks.len().saturating_sub(TICKS));
+        }
+    }
+
+    /// Returns whether a file has ticked between two writes, and has not changed since the `last`.
+    pub(super) fn has_stopped_ticking(&self, previous: Write, last: Write) -> bool {
+        let has_ticked = |file: &File| file.ticks.len() == TICKS && file.ticks[0] > previous.rested;
+        self.files.values().any(|file| has_ticked(file) && file.changed_rested <= last.rested)
     }
 
     /// Returns how often each file was written `since` then.

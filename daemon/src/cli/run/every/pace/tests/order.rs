@@ -120,3 +120,38 @@ fn a_report_on_a_timer_is_no_part_of_the_checkpoint() {
         }
     }
 }
+
+#[test]
+fn a_database_that_ticks_during_the_rounds_is_saved_with_its_row_after_the_model() {
+    let kinds = [ChangeKind::Written, ChangeKind::Grown];
+    for seed in SEEDS {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let tick = rng.random_range(5..40);
+        let gap = rng.random_range(tick..3 * tick);
+        let row = change("database", *kinds.choose(&mut rng).unwrap(), 1000);
+        let model = change("model", ChangeKind::Written, *[1000, LARGE].choose(&mut rng).unwrap());
+
+        let mut looks = Vec::new();
+        for round in 0..30 {
+            let mut client = vec![Look { changes: Vec::new(), epoch: Some(round) }; tick];
+            client[0].changes.push(row.clone());
+            looks.extend(vec![client; rng.random_range(5..15)].concat());
+            looks.push(Look { changes: vec![row.clone(), model.clone()], epoch: None });
+            looks.extend(vec![Look::default(); gap]);
+        }
+
+        let case = format!("seed {seed}: {tick}, {gap}, {row:?}, {model:?}");
+        assert_whole_from(0, &looks, &case);
+        assert!(Run::of(&looks, 10, 1).longest_wait(looks.len()) < looks.len() as u32 / 4, "{case}");
+    }
+}
+
+#[test]
+fn a_file_that_ticks_only_inside_the_checkpoints_prevents_no_save() {
+    let server = Server { trainings: &[45], gaps: &[50], ..SERVER };
+    let mut looks = server.looks(&mut ChaCha8Rng::seed_from_u64(0));
+    for look in looks.iter_mut().step_by(6).filter(|look| look.epoch.is_none()) {
+        look.changes.push(change("progress", ChangeKind::Written, 10));
+    }
+    assert_whole_from(looks.len() / 8, &looks, "");
+}
