@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -21,21 +22,26 @@ const MAX_FIRST_PAUSES: u32 = 4;
 pub(super) struct Cycle {
     pub(super) history: History,
     series: Vec<Series>,
+    /// The restored files that the program has not changed yet, and the one that it has last taken from these.
+    restored: BTreeSet<PathBuf>,
+    last_replaced: Option<PathBuf>,
     /// How long a file is awaited if the program's training pauses do not tell.
     patience: Duration,
     /// While a file of the earlier checkpoints is awaited.
     known_file_waits: Vec<Range<Duration>>,
-    /// While a file may follow that has not appeared yet.
+    /// While a file may follow that the program has not written yet.
     new_file_waits: Vec<Range<Duration>>,
     /// While a file that ticks during the training has not gone on after a checkpoint.
     tick_waits: Vec<Range<Duration>>,
 }
 
 impl Cycle {
-    pub(super) fn new(patience: Duration, now: Instant) -> Self {
+    pub(super) fn new(restored: BTreeSet<PathBuf>, patience: Duration, now: Instant) -> Self {
         Self {
             history: History::new(now),
             series: Vec::new(),
+            restored,
+            last_replaced: None,
             patience,
             known_file_waits: Vec::new(),
             new_file_waits: Vec::new(),
@@ -45,10 +51,14 @@ impl Cycle {
 
     pub(super) fn observe(&mut self, changes: &[Change], now: Instant) {
         self.history.observe(changes, now);
+        for Change { path, .. } in changes {
+            self.last_replaced = self.restored.take(path).or(self.last_replaced.take());
+        }
         if !changes.is_empty() {
             self.series = self.history.series();
             self.known_file_waits = self.expect_known_files();
             self.new_file_waits = self.expect_new_files();
+            self.new_file_waits.extend(self.expect_restored_file());
             self.tick_waits = self.series.iter().filter_map(|series| self.expect_tick(series)).collect();
         }
     }
@@ -96,6 +106,12 @@ impl Cycle {
             waits.push(*latest..(*latest + wait).min(training.end + MAX_FIRST_PAUSES * wait));
         }
         waits
+    }
+
+    /// A resumed program that replaces one of its files may replace the others too, until it comes back to that one.
+    fn expect_restored_file(&self) -> Option<Range<Duration>> {
+        let [first] = self.history.writes_of(self.last_replaced.as_ref()?) else { return None };
+        (!self.restored.is_empty()).then(|| first.rested..first.rested + self.patience)
     }
 
     /// A file that ticks, such as a server's database, may also take the last step of a checkpoint.

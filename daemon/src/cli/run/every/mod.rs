@@ -36,7 +36,10 @@ pub(super) struct Every<'a> {
 impl<'a> Every<'a> {
     /// Returns `None` without `--every`.
     pub(super) fn new(runner: &'a Runner, token: u64, restored: &Listing) -> Option<Self> {
-        let pace = Pace::new(runner.args.every?, Instant::now());
+        let every = runner.args.every?;
+        let entries = restored.changes_since(&Listing::default());
+        let files = entries.into_iter().filter(|entry| entry.file_bytes.is_some()).map(|entry| entry.path);
+        let pace = Pace::new(every, files.collect(), Instant::now());
         Some(Self {
             runner,
             token,

@@ -84,14 +84,15 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn new(every: Duration, now: Instant) -> Self {
+    /// The folder has the `restored` files, besides logs.
+    pub(super) fn new(every: Duration, restored: BTreeSet<PathBuf>, now: Instant) -> Self {
         Self {
             every,
             large: Pauses::new(Aging::ByPauses, every, now),
             calm: Pauses::new(Aging::ByPauses, every, now),
             all: Pauses::new(Aging::ByTime, every, now),
             activities: BTreeMap::new(),
-            cycle: Cycle::new(max_rest(every), now),
+            cycle: Cycle::new(restored, max_rest(every), now),
             restless: BTreeSet::new(),
             rewrites: BTreeMap::new(),
             bursts: 0,

@@ -163,6 +163,10 @@ impl History {
         self.files.values().any(|file| has_ticked(file) && file.changed_rested <= last.rested)
     }
 
+    pub(super) fn writes_of(&self, path: &Path) -> &[Write] {
+        self.files.get(path).map_or(&[], |file| &file.writes)
+    }
+
     /// Returns how often each file was written `since` then.
     pub(super) fn counts_since(&self, since: Instant) -> impl Iterator<Item = usize> {
         self.files.values().map(move |file| file.writes.iter().filter(|write| write.begun_at > since).count())

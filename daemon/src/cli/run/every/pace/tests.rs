@@ -84,8 +84,13 @@ struct Run {
 impl Run {
     /// A save reads for `read` looks.
     fn of(looks: &[Look], every: u32, read: u32) -> Self {
+        Self::resumed(&[], looks, every, read)
+    }
+
+    fn resumed(restored: &[&str], looks: &[Look], every: u32, read: u32) -> Self {
         let now = Instant::now();
-        let mut run = Self { pace: Pace::new(every * SHORT_REST, now), now, saves: Vec::new() };
+        let pace = Pace::new(every * SHORT_REST, restored.iter().map(PathBuf::from).collect(), now);
+        let mut run = Self { pace, now, saves: Vec::new() };
         let mut reading: Option<(Instant, Option<u32>, BTreeSet<PathBuf>)> = None;
 
         for (Look { changes, epoch }, at) in looks.iter().zip(0..) {

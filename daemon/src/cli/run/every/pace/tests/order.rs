@@ -155,3 +155,16 @@ fn a_file_that_ticks_only_inside_the_checkpoints_prevents_no_save() {
     }
     assert_whole_from(looks.len() / 8, &looks, "");
 }
+
+#[test]
+fn a_resumed_programs_first_checkpoint_is_awaited_whole() {
+    let quick = Server { gaps: &[1], ..SERVER }.looks(&mut ChaCha8Rng::seed_from_u64(0));
+    let (model, database) = quick.split_at(quick.iter().position(|look| look.epoch.is_none()).unwrap() + 1);
+    let evaluating = [model, &vec![Look::default(); 200], database].concat();
+    let first_save = |restored, looks| Run::resumed(restored, looks, 10, 1).saves[0].1;
+
+    assert!(first_save(&["model", "database"], &evaluating).is_some());
+    assert_eq!(first_save(&["model", "database"], &quick), Some(1));
+    // A file that stays as it is costs one save.
+    assert_eq!(first_save(&["model", "database", "settings"], &quick), Some(2));
+}
