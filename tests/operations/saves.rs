@@ -43,8 +43,11 @@ fn with_three_replicas() -> Hosts {
 
 #[test]
 fn an_overdue_put_without_a_lease_is_in_the_log() {
-    let mut hosts = with_three_replicas();
-    hosts.daemons.remove(&3);
+    let mut hosts = Hosts::running("");
+    // A leader that knows of a lost host may refuse at once, but a follower always waits for a new leader.
+    hosts.lead(2);
+    hosts.logs(1, "node 2 is the leader");
+    hosts.daemons.retain(|host, _| *host == 1);
 
     hosts.exits(1, "seq 10000 > file; checkpoint-store put --job plain file", 3, "error");
     hosts.logs(1, "the replication is overdue: a put has waited for 10 s");

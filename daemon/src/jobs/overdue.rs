@@ -36,8 +36,11 @@ impl OverduePuts {
         let since = Instant::now();
         let allowance_s = copy_allowance_s(bytes);
         let mut replication = Box::pin(replication);
-        if let Ok(answer) = tokio::time::timeout(Duration::from_secs(allowance_s), &mut replication).await {
-            return answer;
+        tokio::select! {
+            // A small put's deadline is as long as its allowance, so the two may end at the same moment.
+            biased;
+            () = tokio::time::sleep(Duration::from_secs(allowance_s)) => {}
+            answer = &mut replication => return answer,
         }
 
         let _listed = self.list(Put { job: job.clone(), since });
@@ -99,5 +102,15 @@ mod tests {
 
         drop(put);
         assert!(errors().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_put_that_ends_just_as_it_becomes_overdue_is_reported() {
+        let puts = OverduePuts::default();
+        let replication = async {
+            tokio::time::sleep(Duration::from_secs(copy_allowance_s(0))).await;
+            Ok(puts.0.lock().len())
+        };
+        assert_eq!(puts.watch(&"plates".parse().unwrap(), 0, replication).await.unwrap(), 1);
     }
 }
