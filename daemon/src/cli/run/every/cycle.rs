@@ -59,7 +59,7 @@ impl Cycle {
             self.known_file_waits = self.expect_known_files();
             self.new_file_waits = self.expect_new_files();
             self.new_file_waits.extend(self.expect_restored_file());
-            self.tick_waits = self.series.iter().filter_map(|series| self.expect_tick(series)).collect();
+            self.tick_waits = self.expect_ticks();
         }
     }
 
@@ -115,14 +115,20 @@ impl Cycle {
     }
 
     /// A file that ticks, such as a server's database, may also take the last step of a checkpoint.
-    fn expect_tick(&self, series: &Series) -> Option<Range<Duration>> {
-        let [.., previous, last] = series[..] else { return None };
-        // It may also tick only during an evaluation. The wait must then end within the training, which is the longer half.
-        let longest_wait = nearly(Laps::of(series).longest() / 2).min(self.patience);
-        let wait = last.rested..last.rested + longest_wait;
+    fn expect_ticks(&self) -> Vec<Range<Duration>> {
+        let spans = self.history.tick_spans();
+        let expect_tick = |series: &Series| {
+            let [.., previous, last] = series[..] else { return None };
+            // It may also tick only during an evaluation. The wait must then end within the training, which is the longer half.
+            let longest_wait = nearly(Laps::of(series).longest() / 2).min(self.patience);
+            let wait = last.rested..last.rested + longest_wait;
 
-        let is_awaited = self.history.rested < wait.end && self.history.has_stopped_ticking(previous, last);
-        is_awaited.then_some(wait)
+            let has_stopped =
+                |span: &Range<Duration>| previous.rested < span.start && span.end <= last.rested;
+            let is_awaited = self.history.rested < wait.end && spans.iter().any(has_stopped);
+            is_awaited.then_some(wait)
+        };
+        self.series.iter().filter_map(expect_tick).collect()
     }
 
     /// Returns the time between two checkpoints, once large files have shown it. Small ones may be mere reports.

@@ -4,7 +4,7 @@
 //! *companions*, and make up a checkpoint with it. One pause of each lap is the training, and the others lie inside the
 //! checkpoint. All durations are values of [`Write::rested`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -30,6 +30,11 @@ pub(super) fn pauses_between(moments: &BTreeSet<Duration>) -> impl Iterator<Item
 
 fn moments<'a>(series: impl Iterator<Item = &'a [Write]>) -> BTreeSet<Duration> {
     series.flatten().map(|write| write.rested).collect()
+}
+
+fn longest_pause([first, second]: &[Write; 2], moments: &BTreeSet<Duration>) -> Option<Range<Duration>> {
+    let lap = moments.range(first.rested..=second.rested).copied().collect();
+    pauses_between(&lap).max_by_key(length)
 }
 
 fn last(writes: &[Write], count: usize) -> &[Write] {
@@ -85,29 +90,24 @@ impl<'a> Laps<'a> {
             all.iter().partition(|other| self.is_companion(other));
         // Small strangers, such as metrics, would cut up the training pauses.
         let large_strangers = strangers.into_iter().filter(|other| !is_small(other));
-        let moments = moments(large_strangers.chain(companions.clone()).map(|other| self.recent_of(other)));
-        let training = self.shortest_training(&moments).filter(|training| *training >= MIN_TRAINING)?;
+        let recent = moments(large_strangers.chain(companions.clone()).map(|other| self.recent_of(other)));
+        let training = self.shortest_training(&recent).filter(|training| *training >= MIN_TRAINING)?;
         let long = nearly(training);
-        let long_pauses: Vec<_> = pauses_between(&moments).filter(|pause| length(pause) >= long).collect();
+        let long_pauses: Vec<_> = pauses_between(&recent).filter(|pause| length(pause) >= long).collect();
 
-        let (mut in_turn, others): (Vec<_>, Vec<_>) =
+        let (in_turn, others): (Vec<_>, Vec<_>) =
             companions.into_iter().partition(|other| self.takes_turns_with(other));
-        in_turn.push(self.series);
-        let written = self.series.last()?;
-        let previous_end = last_of_checkpoint(&in_turn, training)?.iter().rfind(|write| *write < written);
-        let lacks_file = in_turn.iter().any(|other| other.last() <= previous_end)
-            || others.iter().any(|other| self.is_missing(other, &long_pauses));
+        let is_missing = |other: &&Series| self.is_missing(other, &long_pauses);
+        let lacks_file = others.iter().any(is_missing)
+            || self.lacks_turn(&in_turn).unwrap_or_else(|| in_turn.iter().any(is_missing));
 
+        let written = self.series.last()?;
         lacks_file.then(|| written.rested..written.rested + long.max(patience))
     }
 
     /// An evaluation may be longer than the training in some laps, so this is the shortest of their longest pauses.
     fn shortest_training(&self, moments: &BTreeSet<Duration>) -> Option<Duration> {
-        let longest = |[first, second]: &[Write; 2]| {
-            let lap = moments.range(first.rested..=second.rested).copied().collect();
-            pauses_between(&lap).map(|pause| length(&pause)).max()
-        };
-        self.recent.array_windows().map(longest).min()?
+        self.recent.array_windows().map(|lap| longest_pause(lap, moments).as_ref().map(length)).min()?
     }
 
     /// Returns whether the `other` series was written once in each lap since its first write, and after a pause.
@@ -119,6 +119,22 @@ impl<'a> Laps<'a> {
         let mut laps =
             last(self.series, LAST_WRITES).array_windows().filter(|[_, second]| other[0] < *second);
         laps.next().is_some_and(has_turn) && laps.all(has_turn)
+    }
+
+    /// Returns whether one of the series that are written `in_turn` with this one is still to come. Returns `None` if the
+    /// laps do not tell which of them ends the checkpoint.
+    fn lacks_turn(&self, in_turn: &[&Series]) -> Option<bool> {
+        let votes = Votes::of(&[in_turn, &[self.series]].concat());
+        let own = votes.after(self.series);
+        let last_of_checkpoint = in_turn.iter().max_by_key(|other| votes.after(other))?;
+        if own >= votes.after(last_of_checkpoint) {
+            // A long evaluation in every other checkpoint can be ahead by one lap of each series.
+            let is_clear = 2 * own > votes.total() + in_turn.len() + 1;
+            return is_clear.then_some(false);
+        }
+
+        let previous_end = last_of_checkpoint.iter().rfind(|write| Some(*write) < self.series.last());
+        Some(in_turn.iter().any(|other| other.last() <= previous_end))
     }
 
     /// Returns whether the `other` series has followed this one within an earlier checkpoint, but not within the last.
@@ -134,41 +150,33 @@ impl<'a> Laps<'a> {
     }
 }
 
-/// Returns which of the series that are written `in_turn` is followed by the training. That is usually the longest
-/// pause. Where the pauses are nearly equal, the order of the program's first checkpoint decides.
-fn last_of_checkpoint<'a>(in_turn: &[&'a Series], training: Duration) -> Option<&'a Series> {
-    let moments = moments(in_turn.iter().map(|series| last(series, LAST_WRITES)));
-    let laps = in_turn.iter().map(|series| series.len()).min()?.min(LAST_WRITES - 1);
-    let pause_after = |series: &Series| Typical::pause_after(series, &moments, laps);
-    let by_pauses = in_turn.iter().max_by_key(|series| pause_after(series).median)?;
+/// Each lap votes for its longest pause as the training. The votes are counted by the pause's start.
+///
+/// The order of the first writes has no vote, because a program may also write its last file after a slow start.
+struct Votes(BTreeMap<Duration, usize>);
 
-    // An earlier write is from the program's start, because it cannot have followed any training.
-    let first_write = |series: &'a Series| series.iter().find(|write| write.rested >= training / 2);
-    let by_order = in_turn.iter().max_by_key(|series| first_write(series))?;
+impl Votes {
+    /// The laps of `all` series vote, so that these agree on the last one, and do not wait for each other.
+    fn of(all: &[&Series]) -> Self {
+        let writes = || all.iter().map(|series| last(series, LAST_WRITES));
+        let moments = moments(writes());
+        let latest_debut = all.iter().map(|series| &series[0]).max();
+        let laps = writes().flat_map(<[_]>::array_windows).filter(|[_, second]| Some(second) > latest_debut);
 
-    let is_tie = pause_after(by_order).is_nearly(pause_after(by_pauses));
-    Some(if is_tie { by_order } else { by_pauses })
-}
-
-#[derive(Clone, Copy)]
-struct Typical {
-    median: Duration,
-    mean: Duration,
-}
-
-impl Typical {
-    /// Describes the pauses from the last writes of the `series` to the next of the `moments`.
-    fn pause_after(series: &Series, moments: &BTreeSet<Duration>, laps: usize) -> Self {
-        let pause = |write: &Write| Some(*moments.range(write.rested..).nth(1)? - write.rested);
-        let mut pauses: Vec<Duration> = series.iter().rev().filter_map(pause).take(laps).collect();
-        pauses.sort_unstable();
-        // Just below the middle, because every other pause may have an evaluation.
-        let median = pauses.get(pauses.len().saturating_sub(2) / 2).copied().unwrap_or_default();
-        let mean = pauses.iter().sum::<Duration>().checked_div(pauses.len() as u32).unwrap_or_default();
-        Self { median, mean }
+        let mut votes = BTreeMap::new();
+        for pause in laps.filter_map(|lap| longest_pause(lap, &moments)) {
+            *votes.entry(pause.start).or_default() += 1;
+        }
+        Self(votes)
     }
 
-    fn is_nearly(self, longest: Self) -> bool {
-        self.median >= nearly(longest.median) && self.mean >= nearly(longest.mean)
+    fn total(&self) -> usize {
+        self.0.values().sum()
+    }
+
+    /// Returns the votes for the pauses after the writes of the `series`.
+    fn after(&self, series: &Series) -> usize {
+        let follows = |start: &Duration| series.binary_search_by_key(start, |write| write.rested).is_ok();
+        self.0.iter().filter(|(start, _)| follows(start)).map(|(_, votes)| votes).sum()
     }
 }

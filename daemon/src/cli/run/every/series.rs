@@ -2,6 +2,7 @@
 //! or have numbered names. This module does no I/O.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,8 +12,6 @@ use crate::folder::{Change, ChangeKind, without_numbers};
 
 /// So many of a file's last writes are remembered.
 pub(super) const LAST_WRITES: usize = 16;
-/// Its first writes are too, because they show the order within a checkpoint. One may be from the program's start.
-const FIRST_WRITES: usize = 2;
 /// A file that grows after a pause of this length is written again.
 pub(super) const WRITE_GAP: Duration = Duration::from_secs(2);
 /// A small file may be written in steps, as a database is, so that a few looks see one write.
@@ -30,8 +29,6 @@ const MAX_SMALL_BYTES: u64 = 4 << 20;
 const PAGE_BYTES: u64 = 4096;
 const SIZE_TOLERANCE_DIVISOR: u64 = 1000;
 const MAX_FILES: usize = 1024;
-/// So many of them are the oldest, which have the first writes of numbered series.
-const FIRST_FILES: usize = 64;
 
 pub(super) fn is_small(file_bytes: Option<u64>) -> bool {
     file_bytes.is_some_and(|bytes| bytes <= MAX_SMALL_BYTES)
@@ -108,9 +105,8 @@ impl History {
 
         if self.files.len() > MAX_FILES {
             let mut times: Vec<Instant> = self.files.values().map(|file| file.changed_at).collect();
-            times.sort_unstable();
-            let excess = &times[FIRST_FILES..][..self.files.len() - MAX_FILES];
-            self.files.retain(|_, file| excess.binary_search(&file.changed_at).is_err());
+            let (_, forgotten, _) = times.select_nth_unstable(self.files.len() - MAX_FILES - 1);
+            self.files.retain(|_, file| file.changed_at > *forgotten);
             self.is_complete = false;
         }
     }
@@ -145,9 +141,7 @@ impl History {
             Some(last) => last.bytes = bytes,
             None => file.writes.push(Write { begun_at: now, rested: self.rested, bytes, number }),
         }
-        if file.writes.len() > FIRST_WRITES + LAST_WRITES {
-            file.writes.remove(FIRST_WRITES);
-        }
+        file.writes.drain(..file.writes.len().saturating_sub(LAST_WRITES));
         file.changed_at = now;
         file.changed_rested = self.rested;
 
@@ -157,10 +151,10 @@ impl History {
         }
     }
 
-    /// Returns whether a file has ticked between two writes, and has not changed since the `last`.
-    pub(super) fn has_stopped_ticking(&self, previous: Write, last: Write) -> bool {
-        let has_ticked = |file: &File| file.ticks.len() == TICKS && file.ticks[0] > previous.rested;
-        self.files.values().any(|file| has_ticked(file) && file.changed_rested <= last.rested)
+    /// Returns for each file that has ticked the time from the oldest of its last ticks to its last change.
+    pub(super) fn tick_spans(&self) -> Vec<Range<Duration>> {
+        let ticking = self.files.values().filter(|file| file.ticks.len() == TICKS);
+        ticking.map(|file| file.ticks[0]..file.changed_rested).collect()
     }
 
     pub(super) fn writes_of(&self, path: &Path) -> &[Write] {

@@ -3,6 +3,9 @@
 use rand::seq::IndexedRandom as _;
 
 use super::*;
+use crate::cli::run::every::series::LAST_WRITES;
+
+const ROUNDS: u32 = 40;
 
 /// A server that writes its model, pauses, and then writes its small database.
 #[derive(Debug, Clone, Copy)]
@@ -13,8 +16,6 @@ struct Server {
     /// The length of each round is drawn from these.
     trainings: &'static [usize],
     gaps: &'static [usize],
-    rounds: u32,
-    has_numbered_files: bool,
     /// Two looks may see one write of the database.
     commits_twice: bool,
 }
@@ -23,30 +24,27 @@ const SERVER: Server = Server {
     start: 1,
     initial_files: &[],
     trainings: &[45, 50, 55],
-    gaps: &[45, 50, 55],
-    rounds: 40,
-    has_numbered_files: false,
+    gaps: &[38, 40, 42],
     commits_twice: false,
 };
 
-impl Server {
-    fn write(self, file: &str, round: u32) -> Look {
-        let path = if self.has_numbered_files { format!("{file}-{round}") } else { file.to_owned() };
-        let bytes = if file == "model" { LARGE } else { 1000 };
-        Look { changes: vec![change(&path, ChangeKind::Written, bytes)], epoch: None }
-    }
+fn write(file: &str) -> Look {
+    let bytes = if file == "model" { LARGE } else { 1000 };
+    Look { changes: vec![change(file, ChangeKind::Written, bytes)], epoch: None }
+}
 
+impl Server {
     fn looks(self, rng: &mut ChaCha8Rng) -> Vec<Look> {
         let idle = |epoch, count| vec![Look { changes: Vec::new(), epoch }; count];
         let mut looks = idle(Some(0), self.start);
-        looks.extend(self.initial_files.iter().map(|file| self.write(file, 0)));
+        looks.extend(self.initial_files.iter().map(|file| write(file)));
 
-        for round in 1..=self.rounds {
+        for round in 1..=ROUNDS {
             looks.extend(idle(Some(round - 1), *self.trainings.choose(rng).unwrap()));
-            looks.push(self.write("model", round));
+            looks.push(write("model"));
             looks.extend(idle(None, *self.gaps.choose(rng).unwrap()));
             let commits = 1 + usize::from(self.commits_twice && rng.random());
-            looks.extend(vec![self.write("database", round); commits]);
+            looks.extend(vec![write("database"); commits]);
         }
         looks
     }
@@ -60,51 +58,87 @@ fn assert_whole_from(known: usize, looks: &[Look], case: &str) {
     assert!(later.iter().any(|(at, _)| *at as usize > looks.len() / 2), "{case}: {saves:?}");
 }
 
-fn assert_whole_after_first_round(server: Server, seeds: Range<u64>) {
-    for seed in seeds {
+/// Checks the saves once the `known` round is complete.
+fn assert_whole_after_round(known: u32, server: Server) {
+    for seed in SEEDS {
         let looks = server.looks(&mut ChaCha8Rng::seed_from_u64(seed));
-        let known = looks.iter().position(|look| look.epoch == Some(1)).unwrap();
+        let known = looks.iter().position(|look| look.epoch == Some(known)).unwrap();
         assert_whole_from(known, &looks, &format!("seed {seed}: {server:?}"));
     }
 }
 
 #[test]
-fn a_few_quick_rounds_do_not_make_the_pause_inside_a_checkpoint_pass_for_training() {
-    let uneven = Server { trainings: &[20, 30, 30, 40, 60, 80, 250], gaps: &[25], ..SERVER };
-    assert_whole_after_first_round(uneven, SEEDS);
-    assert_whole_after_first_round(Server { initial_files: &["database"], ..uneven }, SEEDS);
-}
-
-#[test]
-fn the_first_checkpoint_tells_the_order_where_the_pauses_are_equal() {
-    let initial_files: [(usize, &[&str]); 5] =
-        [(1, &[]), (100, &[]), (1, &["database"]), (100, &["model"]), (100, &["model", "database"])];
-    for (start, initial_files) in initial_files {
-        assert_whole_after_first_round(Server { start, initial_files, ..SERVER }, SEEDS);
+fn the_longer_pause_is_the_training_whatever_the_program_writes_at_its_start() {
+    let initial_files: [&[&str]; 4] = [&[], &["model"], &["database"], &["model", "database"]];
+    for initial_files in initial_files {
+        for start in [1, 100] {
+            assert_whole_after_round(1, Server { start, initial_files, ..SERVER });
+        }
     }
 }
 
 #[test]
-fn that_order_outlasts_more_files_than_are_remembered() {
-    let server = Server { trainings: &[15], gaps: &[15], rounds: 600, has_numbered_files: true, ..SERVER };
-    assert_whole_after_first_round(server, 0..1);
+fn a_write_that_two_looks_see_is_one_turn() {
+    assert_whole_after_round(1, Server { commits_twice: true, ..SERVER });
 }
 
 #[test]
-fn a_write_that_two_looks_see_does_not_upset_that_order() {
-    assert_whole_after_first_round(Server { commits_twice: true, ..SERVER }, SEEDS);
+fn a_few_quick_rounds_do_not_outvote_the_earlier_ones() {
+    let uneven = Server { trainings: &[20, 30, 30, 40, 60, 80, 250], gaps: &[25], ..SERVER };
+    assert_whole_after_round(LAST_WRITES as u32, uneven);
 }
 
 #[test]
-fn longer_pauses_overrule_the_order_of_a_write_after_a_slow_start() {
-    let server = Server { start: 100, initial_files: &["database"], ..SERVER };
-    assert_whole_after_first_round(Server { gaps: &[30], ..server }, SEEDS);
+fn a_round_without_training_holds_up_no_later_save() {
+    let mut looks = Vec::new();
+    for round in 0..ROUNDS {
+        let training = if round == ROUNDS / 2 { 7 } else { 100 };
+        looks.extend(vec![Look { changes: Vec::new(), epoch: Some(round) }; training]);
+        looks.push(write("model"));
+        looks.extend(vec![Look::default(); 50]);
+        looks.push(write("database"));
+    }
 
-    // Only the occasional long round tells these pauses apart.
-    let uneven = Server { trainings: &[60, 60, 250], gaps: &[50], ..server };
+    let saved: Vec<_> = Run::of(&looks, 10, 1).saves.into_iter().map(|(_, round)| round).collect();
+    let later: Vec<_> = (ROUNDS / 2 + 1..ROUNDS).map(Some).collect();
+    assert!(saved.ends_with(&later), "{saved:?}");
+}
+
+#[test]
+fn files_with_equal_pauses_do_not_wait_for_each_other() {
     for seed in SEEDS {
-        let looks = uneven.looks(&mut ChaCha8Rng::seed_from_u64(seed));
-        assert_whole_from(looks.len() / 2, &looks, &format!("seed {seed}"));
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let files = &["model", "optimizer", "scheduler", "database"][..rng.random_range(2..=4)];
+        let jitter = *[0, 1, 5].choose(&mut rng).unwrap();
+        let mut looks = Vec::new();
+        for file in files.repeat(ROUNDS as usize) {
+            looks.extend(vec![Look::default(); rng.random_range(50 - jitter..=50 + jitter)]);
+            looks.push(write(file));
+        }
+
+        let saves = Run::of(&looks, 10, 1).saves;
+        let times: Vec<u32> = saves.iter().map(|(at, _)| *at).chain([looks.len() as u32]).collect();
+        let lap = looks.len() as u32 / ROUNDS;
+        assert!(times[0] < 4 * lap, "seed {seed}: {times:?}");
+        assert!(
+            times.array_windows().all(|[first, second]| second - first < 4 * lap),
+            "seed {seed}: {times:?}"
+        );
+    }
+}
+
+#[test]
+fn an_evaluation_in_every_other_round_exposes_no_files_that_are_written_in_any_order() {
+    for seed in SEEDS {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut looks = Vec::new();
+        for round in 0..30 {
+            looks.extend(vec![Look { changes: Vec::new(), epoch: Some(round) }; 100]);
+            looks.push(write("model"));
+            looks.extend(vec![Look::default(); if round % 2 == 0 { 40 } else { 150 }]);
+            looks.extend(["optimizer", "database"].sample(&mut rng, 2).map(|file| write(file)));
+        }
+        assert_whole_from(0, &looks, &format!("seed {seed}"));
     }
 }
 
@@ -148,7 +182,7 @@ fn a_database_that_ticks_during_the_rounds_is_saved_with_its_row_after_the_model
 
 #[test]
 fn a_file_that_ticks_only_inside_the_checkpoints_prevents_no_save() {
-    let server = Server { trainings: &[45], gaps: &[50], ..SERVER };
+    let server = Server { trainings: &[55], gaps: &[50], ..SERVER };
     let mut looks = server.looks(&mut ChaCha8Rng::seed_from_u64(0));
     for look in looks.iter_mut().step_by(6).filter(|look| look.epoch.is_none()) {
         look.changes.push(change("progress", ChangeKind::Written, 10));
