@@ -1,6 +1,6 @@
 //! The HTML status page. It loads nothing but its script, which keeps it up to date and says how old it is.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use time::OffsetDateTime;
 
 use super::plot;
@@ -89,7 +89,7 @@ pub(super) fn render(overview: &Overview, histories: &Histories, now: OffsetDate
             meta name="viewport" content="width=device-width, initial-scale=1";
             noscript { meta http-equiv="refresh" content="10"; }
             title { (title) " - checkpoint-store" }
-            style { (PreEscaped(STYLE)) (PreEscaped(plot::STYLE)) }
+            style { (Html::from_already_escaped_const(STYLE)) (Html::from_already_escaped_const(plot::STYLE)) }
             script src="page.js" defer {}
             main {
                 h1 { "checkpoint-store: node " (status.node) }
@@ -134,7 +134,7 @@ impl Banner {
 const NO_LEADER: &str = "The state of the jobs is unknown, because no leader answers.";
 
 /// Links to the pages of the other hosts, for when this one stops answering.
-fn links(status: &Status) -> Markup {
+fn links(status: &Status) -> Html {
     let others = status.hosts.iter().filter(|host| host.node != status.node);
     html! {
         nav {
@@ -153,7 +153,7 @@ fn links(status: &Status) -> Markup {
 fn details(
     Overview { status, jobs, catalogs }: &Overview,
     Histories { events, logs, attendance, plotted }: &Histories,
-) -> Markup {
+) -> Html {
     html! {
         @for warning in jobs.iter().flatten().filter_map(view::absence_warning) { p.warning { (warning) } }
         h2 { "Hosts" }
@@ -203,7 +203,7 @@ fn details(
     }
 }
 
-fn table(Table { header, rows, notes }: &Table) -> Markup {
+fn table(Table { header, rows, notes }: &Table) -> Html {
     let number = |title| NUMBER_COLUMNS.contains(title).then_some("number");
     html! {
         table {

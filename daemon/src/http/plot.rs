@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::jobs::{Failover, MAX_POINTS, MAX_SERIES, Metrics, Series, Source};
 
@@ -109,7 +109,7 @@ fn describe(Failover { round, from, to }: &Failover) -> String {
     format!("from node {from} to node {to} after round {round}")
 }
 
-fn plot(name: &str, sources: &BTreeMap<Source, Series>, x: &Axis, failovers: &[Failover]) -> Markup {
+fn plot(name: &str, sources: &BTreeMap<Source, Series>, x: &Axis, failovers: &[Failover]) -> Html {
     let values = || sources.values().flat_map(|series| series.points.values().flatten().copied());
     let range = values().reduce(f64::min).zip(values().reduce(f64::max));
     let y = range.map(|(low, high)| Axis::new(low, high, 0.0));
@@ -159,7 +159,7 @@ fn is_plotted(name: &str) -> bool {
 }
 
 /// Returns one plot for each metric. All have the same axis of rounds.
-pub(super) fn render(metrics: &Metrics) -> Markup {
+pub(super) fn render(metrics: &Metrics) -> Html {
     let series = || metrics.series.values().flat_map(BTreeMap::values);
     let rounds = || {
         let measured = series().flat_map(|series| series.points.keys().copied());

@@ -237,7 +237,7 @@ impl Versioned for Catalog {
             let Content { digest, bytes, is_folder } = content;
             Listed { round, epoch, is_data: digest == data, bytes, is_folder, metric, pinned }
         };
-        let Ok(listed) = postcard::to_stdvec(&Vec::from_iter(self.checkpoints.iter().map(listed))) else {
+        let Ok(listed) = postcard::to_vec(&Vec::from_iter(self.checkpoints.iter().map(listed))) else {
             unreachable!("plain data encodes")
         };
         let Ok(catalog) = serde_json::to_string(&Self { checkpoints: Vec::new(), ..self.clone() }) else {

@@ -3,7 +3,7 @@
 //! Colours are set through the CSS classes in `figure.css`. An embedded figure therefore follows the page's
 //! light or dark theme, while a standalone SVG file always uses the light colours.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::exit::printable;
 
 use crate::palette::LineStyle;
@@ -31,7 +31,7 @@ pub struct Figure {
     /// Height of the figure, in the units of the SVG view box.
     pub height: f64,
     /// Contents of the `svg` element.
-    pub body: Markup,
+    pub body: Html,
     /// The numbers that are drawn.
     pub points: Vec<Datum>,
 }
@@ -39,7 +39,7 @@ pub struct Figure {
 impl Figure {
     /// Renders the figure for embedding in a page.
     #[must_use]
-    pub(crate) fn inline(&self) -> Markup {
+    pub(crate) fn inline(&self) -> Html {
         self.svg(0.0, &html! {})
     }
 
@@ -47,7 +47,7 @@ impl Figure {
     #[must_use]
     pub(crate) fn file(&self) -> String {
         let head = html! {
-            style { (maud::PreEscaped(include_str!("figure.css"))) }
+            style { (Html::from_already_escaped_const(include_str!("figure.css"))) }
             rect class="paper" x=(n(-MARGIN)) y=(n(-MARGIN))
                 width=(n(WIDTH + 2.0 * MARGIN)) height=(n(self.height + 2.0 * MARGIN)) {}
         };
@@ -56,7 +56,7 @@ impl Figure {
         format!("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n{svg}\n")
     }
 
-    fn svg(&self, margin: f64, head: &Markup) -> Markup {
+    fn svg(&self, margin: f64, head: &Html) -> Html {
         let width = n(WIDTH + 2.0 * margin);
         let height = n(self.height + 2.0 * margin);
         html! {
@@ -190,13 +190,13 @@ impl Area {
 
 /// Draws text. `anchor` is `start`, `middle` or `end`.
 #[must_use]
-pub(crate) fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> Markup {
+pub(crate) fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> Html {
     html! { text class=(class) x=(n(x)) y=(n(y)) text-anchor=(anchor) { (words) } }
 }
 
 /// Writes `name` above `area`, in two lines if it is too wide.
 #[must_use]
-pub(crate) fn heading(name: &str, area: Area, class: &str) -> Markup {
+pub(crate) fn heading(name: &str, area: Area, class: &str) -> Html {
     let gap = name.find(", ").map(|comma| comma + 1).or_else(|| name.find(' '));
     let (upper, lower) = name.split_at(gap.filter(|_| text_width(name) > area.w).unwrap_or(0));
     let middle = area.x + area.w / 2.0;
@@ -207,13 +207,13 @@ pub(crate) fn heading(name: &str, area: Area, class: &str) -> Markup {
 }
 
 #[must_use]
-pub(crate) fn line(from: (f64, f64), to: (f64, f64), class: &str) -> Markup {
+pub(crate) fn line(from: (f64, f64), to: (f64, f64), class: &str) -> Html {
     html! { line class=(class) x1=(n(from.0)) y1=(n(from.1)) x2=(n(to.0)) y2=(n(to.1)) {} }
 }
 
 /// Draws a filled box with `hint` as its tooltip.
 #[must_use]
-pub(crate) fn bar(area: Area, class: &str, hint: &str) -> Markup {
+pub(crate) fn bar(area: Area, class: &str, hint: &str) -> Html {
     html! {
         rect class=(class) x=(n(area.x)) y=(n(area.y)) width=(n(area.w.max(0.0))) height=(n(area.h.max(0.0))) {
             title { (hint) }
@@ -222,7 +222,7 @@ pub(crate) fn bar(area: Area, class: &str, hint: &str) -> Markup {
 }
 
 #[must_use]
-pub(crate) fn path(points: &[(f64, f64)], class: &str) -> Markup {
+pub(crate) fn path(points: &[(f64, f64)], class: &str) -> Html {
     Turn::ALONE.path(points, class)
 }
 
@@ -259,7 +259,7 @@ impl Turn {
 
     /// The lowest line is solid, and shows wherever the others have a gap.
     #[must_use]
-    pub(crate) fn path(self, points: &[(f64, f64)], class: &str) -> Markup {
+    pub(crate) fn path(self, points: &[(f64, f64)], class: &str) -> Html {
         let points = Vec::from_iter(points.iter().map(|(x, y)| format!("{},{}", n(*x), n(*y))));
         let gap = Self::DASH * (self.count - 1) as f64;
         let offset = Self::DASH * (self.count - self.index) as f64;
@@ -273,7 +273,7 @@ pub(crate) const Y_LABELS: f64 = 60.0;
 
 /// Draws horizontal grid lines, their values on the left, and the panel's `title` on top.
 #[must_use]
-pub(crate) fn y_axis(area: Area, scale: &Scale, title: &str, show: impl Fn(f64) -> String) -> Markup {
+pub(crate) fn y_axis(area: Area, scale: &Scale, title: &str, show: impl Fn(f64) -> String) -> Html {
     html! {
         @for tick in scale.ticks() {
             (line((area.x, scale.at(tick)), (area.right(), scale.at(tick)), if tick == 0.0 { "base" } else { "grid" }))
@@ -285,7 +285,7 @@ pub(crate) fn y_axis(area: Area, scale: &Scale, title: &str, show: impl Fn(f64) 
 
 /// Draws vertical grid lines, with their values and the axis name below.
 #[must_use]
-pub(crate) fn x_axis(area: Area, scale: &Scale, name: &str, show: impl Fn(f64) -> String) -> Markup {
+pub(crate) fn x_axis(area: Area, scale: &Scale, name: &str, show: impl Fn(f64) -> String) -> Html {
     html! {
         @for tick in scale.ticks() {
             (line((scale.at(tick), area.y), (scale.at(tick), area.bottom()), if tick == 0.0 { "base" } else { "grid" }))
@@ -314,13 +314,13 @@ impl LineStyle {
 
 /// Groups the marks of a series, so that clicking its legend entry on the page hides them.
 #[must_use]
-pub(crate) fn series(name: &str, marks: &Markup) -> Markup {
+pub(crate) fn series(name: &str, marks: &Html) -> Html {
     html! { g data-series=(name) { title { (name) } (marks) } }
 }
 
 /// Draws the legend in rows starting at `top`. Returns it with its height.
 #[must_use]
-pub(crate) fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
+pub(crate) fn legend(entries: &[(Key, String)], top: f64) -> (Html, f64) {
     let mut x = 0.0;
     let mut y = top;
     let mut places = Vec::new();

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use schema::exit::printable;
 
 use crate::block::{Block, Table};
@@ -24,7 +24,11 @@ pub(super) fn page(report: &Report, part: Part) -> String {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta name="color-scheme" content="light dark";
                 title { (TITLE) }
-                style { (PreEscaped(fonts())) (PreEscaped(include_str!("figure.css"))) (PreEscaped(include_str!("page.css"))) }
+                style {
+                    (Html::from_already_escaped(fonts()))
+                    (Html::from_already_escaped_const(include_str!("figure.css")))
+                    (Html::from_already_escaped_const(include_str!("page.css")))
+                }
             }
             body {
                 h1 { (TITLE) }
@@ -43,7 +47,7 @@ pub(super) fn page(report: &Report, part: Part) -> String {
                     h2 id={ "chapter-" (index) } { (title) }
                     (blocks(content))
                 }
-                script { (PreEscaped(include_str!("page.js"))) }
+                script { (Html::from_already_escaped_const(include_str!("page.js"))) }
             }
         }
     };
@@ -60,7 +64,7 @@ fn fonts() -> String {
     face(REGULAR, 400) + &face(SEMI_BOLD, 600)
 }
 
-fn blocks<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Markup {
+fn blocks<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Html {
     html! {
         @for block in blocks {
             @match block {
@@ -78,7 +82,7 @@ fn blocks<'a>(blocks: impl IntoIterator<Item = &'a Block>) -> Markup {
 }
 
 /// Renders `text`, in which backticks enclose code.
-fn with_code(text: &str) -> Markup {
+fn with_code(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -86,7 +90,7 @@ fn with_code(text: &str) -> Markup {
     }
 }
 
-fn table(table: &Table) -> Markup {
+fn table(table: &Table) -> Html {
     html! {
         @if !table.title.is_empty() { h4 { (table.title) } }
         div class="scroll" { table {
@@ -100,7 +104,7 @@ fn table(table: &Table) -> Markup {
     }
 }
 
-fn figure(drawn: &Figure) -> Markup {
+fn figure(drawn: &Figure) -> Html {
     html! {
         section id=(drawn.id) {
             h4 { (drawn.title) }

@@ -17,14 +17,12 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 
 /// Like [`encode`], followed by `rest`.
 pub fn prepend<T: Serialize>(value: &T, rest: &[u8]) -> Bytes {
-    let buffer = Vec::with_capacity(USUAL_BYTES + rest.len());
-    match work::timed(work::WorkKind::Encode, || postcard::to_extend(value, buffer)) {
-        Ok(mut encoded) => {
-            encoded.extend_from_slice(rest);
-            encoded.into()
-        }
-        Err(error) => unreachable!("heads are plain data and always encode: {error}"),
+    let mut buffer = Vec::with_capacity(USUAL_BYTES + rest.len());
+    if let Err(error) = work::timed(work::WorkKind::Encode, || postcard::to_extend(value, &mut buffer)) {
+        unreachable!("heads are plain data and always encode: {error}");
     }
+    buffer.extend_from_slice(rest);
+    buffer.into()
 }
 
 /// Decodes the output of [`encode`]. Never panics, whatever the input.

@@ -184,7 +184,7 @@ type Stamp = Option<(ClusterId, Option<(u32, u64)>)>;
 async fn asks_for_a_vote(from: &Arc<dyn Transport>, stamp: Stamp, node: NodeId) -> bool {
     type Vote = (u64, Option<u64>, bool);
     let vote: Vote = (5, Some(from.local().0), false);
-    let head = postcard::to_stdvec(&(stamp, vote, None::<u8>, false)).unwrap();
+    let head = postcard::to_vec(&(stamp, vote, None::<u8>, false)).unwrap();
     // Retry, because requests fail until the connection to the node's previous process has closed.
     let answer = loop {
         match from.request(node, Class::Election, Frame::new(VOTE, head.clone())).await {
@@ -221,7 +221,7 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
             None,
             candidates[1].local(),
         );
-        let head = [&postcard::to_stdvec(&stamp).unwrap(), &order.head[..]].concat();
+        let head = [&postcard::to_vec(&stamp).unwrap(), &order.head[..]].concat();
         let push = Frame::new(order.tag, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
         cut_power(&mut cluster, voter, seed).await;

@@ -214,7 +214,7 @@ async fn workers_reject_an_epoch_that_the_store_has_not_reported() {
     let impostor = *job.nodes.keys().find(|node| **node != aggregator).unwrap();
     let victim = *job.nodes.keys().rfind(|node| **node != aggregator && **node != impostor).unwrap();
     let epoch = replication::Epoch { counter: u64::MAX, node: impostor };
-    let head = postcard::to_stdvec(&(epoch, 1_u64, Digest::of(b""))).unwrap();
+    let head = postcard::to_vec(&(epoch, 1_u64, Digest::of(b""))).unwrap();
     // 65 is the message tag of a fit instruction (the private constant `protocol::FIT`).
     let instruction = transport::Frame::new(65, head);
     let response =

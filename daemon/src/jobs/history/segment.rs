@@ -233,7 +233,7 @@ impl Segment {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let Ok(bytes) = postcard::to_stdvec(self) else { unreachable!("plain data encodes") };
+        let Ok(bytes) = postcard::to_vec(self) else { unreachable!("plain data encodes") };
         bytes
     }
 }

@@ -1,7 +1,7 @@
 //! Draws line charts side by side. For each series, the samples are drawn as dots, and a line connects their
 //! medians, which are shown with confidence intervals.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use stats::{Estimate, estimate};
 
 use super::CONFIDENCE;
@@ -38,7 +38,7 @@ impl Curve {
 }
 
 /// Draws `panels` side by side below a legend. Returns the drawing and its height.
-pub(super) fn body(curves: &[Curve], panels: &[Panel], axis_name: &str) -> (Markup, f64) {
+pub(super) fn body(curves: &[Curve], panels: &[Panel], axis_name: &str) -> (Html, f64) {
     let keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.style.key(&curve.label)).collect();
     let (legend, top) = legend(&keys, 0.0);
     let (lo, hi) = extent(curves);
@@ -102,7 +102,7 @@ fn height_scale(curves: &[Curve], (index, panel): (usize, &Panel), area: Area) -
     Scale::from_zero(highest, area.bottom(), area.y)
 }
 
-fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, axis_name: &str) -> Markup {
+fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, axis_name: &str) -> Html {
     let (_, panel) = place;
     let y = height_scale(curves, place, area);
     html! {
@@ -123,7 +123,7 @@ fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, axis_nam
     }
 }
 
-fn marks(curve: &Curve, (index, panel): (usize, &Panel), aside: f64, x: &Scale, y: &Scale) -> Markup {
+fn marks(curve: &Curve, (index, panel): (usize, &Panel), aside: f64, x: &Scale, y: &Scale) -> Html {
     let value = |raw: u64| raw as f64;
     let show = |raw: u64| panel.unit.show(value(raw));
     let medians: Vec<(f64, Estimate)> = curve

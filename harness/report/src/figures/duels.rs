@@ -1,6 +1,6 @@
 //! Maps of duels: each field has the ratio of two stores' costs, in the colour of the winner.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::experiment::{Metric, Point};
 
 use super::format_count;
@@ -116,7 +116,7 @@ pub(crate) fn variants<'a>(
 }
 
 /// Writes the names of `points` above columns like the `first`. These are narrow, so neighbours share an equal last word.
-fn point_names(points: &[Point], first: Area) -> Markup {
+fn point_names(points: &[Point], first: Area) -> Html {
     let middle = |column: usize| first.x + first.w * (column as f64 + 0.5);
     let words = points.iter().map(|point| point.name.rsplit_once(' ').unwrap_or(("", &point.name)));
     let names = Vec::from_iter(words.enumerate());
@@ -145,7 +145,7 @@ impl<'a> Map<'a, '_> {
         self.sweeps[0].palette.fill(store)
     }
 
-    fn legend(&self) -> (Markup, f64) {
+    fn legend(&self) -> (Html, f64) {
         let Opponents { rival, reference } = self.opponents;
         let keys = [
             (Key::Box(self.fill(rival)), format!("{rival} wins (below 1)")),
@@ -155,7 +155,7 @@ impl<'a> Map<'a, '_> {
         legend(&keys, 0.0)
     }
 
-    fn field(&self, comparison: &'a Comparison<'a>, metric: Metric, area: Area) -> Markup {
+    fn field(&self, comparison: &'a Comparison<'a>, metric: Metric, area: Area) -> Html {
         let Some(duel) = self.opponents.at(comparison) else { return html! {} };
         let (class, opacity) = match duel.winner(metric).zip(duel.ratio(metric)) {
             Some((winner, ratio)) => {
@@ -173,7 +173,7 @@ impl<'a> Map<'a, '_> {
         }
     }
 
-    fn figure(&self, id: String, title: String, body: Markup, height: f64) -> Figure {
+    fn figure(&self, id: String, title: String, body: Html, height: f64) -> Figure {
         let of_sweep = |sweep: &&'a Sweep<'a>| {
             let setting = sweep.setting.name.as_str();
             sweep.comparisons.iter().filter_map(move |it| Some((self.opponents.at(it)?, setting)))
@@ -221,7 +221,7 @@ impl<'a> Grid<'a> {
         self.rows.iter().map(|value| format!("{} {}", self.down.show(*value), self.down.noun())).collect()
     }
 
-    fn column_labels(&self, area: Area) -> Markup {
+    fn column_labels(&self, area: Area) -> Html {
         let step = area.w / self.columns.len() as f64;
         html! {
             (text(area.x + area.w / 2.0, area.y, "middle", "name", self.across.noun()))
@@ -231,7 +231,7 @@ impl<'a> Grid<'a> {
         }
     }
 
-    fn fields(&self, map: &Map<'a, '_>, metric: Metric, area: Area, has_labels: bool) -> Markup {
+    fn fields(&self, map: &Map<'a, '_>, metric: Metric, area: Area, has_labels: bool) -> Html {
         let step = area.w / self.columns.len() as f64;
         let position =
             |values: &[f64], value: f64| values.iter().take_while(|it| **it != value).count() as f64;

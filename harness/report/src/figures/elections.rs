@@ -1,7 +1,7 @@
 //! Figure of the distribution of election times. It also shows their lower bound (the floor): the earliest
 //! time at which the election timer of an eligible node could expire.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::rows::Election;
 use schema::units::{exact_ms, show_ns};
 use stats::{estimate, quantile};
@@ -141,7 +141,7 @@ fn caption(curves: &[Curve]) -> String {
     format!("{}.", words.collect::<Vec<_>>().join(". "))
 }
 
-fn body(curves: &[Curve], last_ms: f64) -> (Markup, f64) {
+fn body(curves: &[Curve], last_ms: f64) -> (Html, f64) {
     let mut keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.style.key(&curve.label)).collect();
     if curves.iter().any(|curve| !curve.floor.is_empty()) {
         keys.push(

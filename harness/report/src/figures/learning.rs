@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::experiment::Metric;
 use schema::rows::Round;
 
@@ -112,7 +112,7 @@ pub(super) fn draw(sweep: &Sweep) -> Option<Figure> {
     })
 }
 
-fn panel(lines: &[Line], axis: usize, area: Area) -> Markup {
+fn panel(lines: &[Line], axis: usize, area: Area) -> Html {
     let points = || lines.iter().flat_map(Line::means);
     let x = Scale::between(
         0.0,
@@ -138,7 +138,7 @@ fn panel(lines: &[Line], axis: usize, area: Area) -> Markup {
     }
 }
 
-fn marks(places: &[(f64, f64)], style: &LineStyle, turn: Turn) -> Markup {
+fn marks(places: &[(f64, f64)], style: &LineStyle, turn: Turn) -> Html {
     html! {
         (turn.path(places, &style.stroke))
         @for (number, (x, y)) in places.iter().enumerate() {

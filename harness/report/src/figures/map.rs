@@ -1,6 +1,6 @@
 //! A heat map of one metric, with a row for each point of an experiment and a column for each store.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::experiment::{Definition, Metric};
 
 use crate::comparison::{Cell, Comparison, Sweep};
@@ -87,7 +87,7 @@ fn words(cell: &Cell, metric: Metric) -> Vec<String> {
     finished.into_iter().chain(lost).collect()
 }
 
-fn field(cell: &Cell, metric: Metric, highest: f64, is_best: bool, area: Area) -> Markup {
+fn field(cell: &Cell, metric: Metric, highest: f64, is_best: bool, area: Area) -> Html {
     let (class, intensity) = match cell.checkpoints_lost() {
         0 if cell.always_finishes() => ("f-cost", cell.value(metric).unwrap_or(0.0).max(0.0) / highest),
         0 => ("f-failure", 1.0 - cell.value(Metric::Finished).unwrap_or(0.0)),

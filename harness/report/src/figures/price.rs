@@ -1,6 +1,6 @@
 //! Plots idle traffic and needless elections against the recovery time that they buy.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::experiment::Metric;
 
 use super::format_count;
@@ -44,7 +44,7 @@ pub(crate) fn draw(experiment: &str, curves: &[Curve]) -> Option<Figure> {
     })
 }
 
-fn panel(curves: &[Curve], price: Metric, title: &str, area: Area, y: Scale) -> Markup {
+fn panel(curves: &[Curve], price: Metric, title: &str, area: Area, y: Scale) -> Html {
     let times_ns = curves.iter().flat_map(|curve| curve.points(Metric::IdleBytes)).map(|(ns, _)| ns);
     let x = Scale::around(times_ns, area.x, area.right());
     html! {
@@ -54,7 +54,7 @@ fn panel(curves: &[Curve], price: Metric, title: &str, area: Area, y: Scale) -> 
     }
 }
 
-fn marks(curve: &Curve, price: Metric, area: Area, x: &Scale, y: &Scale) -> Markup {
+fn marks(curve: &Curve, price: Metric, area: Area, x: &Scale, y: &Scale) -> Html {
     let style = curve.sweep.palette.style(curve.store);
     let dots = curve.cells.iter().filter_map(|cell| {
         let recovery = cell.estimate(Metric::Recovery).filter(|it| x.has(it.value))?;

@@ -1,6 +1,6 @@
 //! A bar for each store, in a column for each metric and a group for each setting.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::experiment::{Definition, Metric};
 
 use super::format_count;
@@ -84,7 +84,7 @@ fn datum(row: &Row, metric: Metric) -> Option<Datum> {
     Datum::of_cell(cell, metric, setting)
 }
 
-fn label(row: &Row, y: f64) -> Markup {
+fn label(row: &Row, y: f64) -> Html {
     match row {
         Row::Heading(name) => html! {
             (line((0.0, y + 2.0), (WIDTH, y + 2.0), "grid"))
@@ -94,7 +94,7 @@ fn label(row: &Row, y: f64) -> Markup {
     }
 }
 
-fn column(rows: &[Row], palette: &Palette, metric: Metric, left: f64, width: f64) -> Markup {
+fn column(rows: &[Row], palette: &Palette, metric: Metric, left: f64, width: f64) -> Html {
     let bars = rows.iter().enumerate().filter_map(|(index, row)| match row {
         Row::Heading(_) => None,
         Row::Store { cell, .. } => Some((top_of(index), cell, cell.estimate(metric)?)),

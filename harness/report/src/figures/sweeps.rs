@@ -1,6 +1,6 @@
 //! The figure of a scan: each quantity as a curve for each store.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use schema::experiment::Metric;
 use stats::Interval;
 
@@ -100,7 +100,7 @@ impl<'a> Panel<'a> {
         self.y.at(value).clamp(self.area.y, self.area.bottom())
     }
 
-    fn draw(&self, stores: &[&str], palette: &Palette) -> Markup {
+    fn draw(&self, stores: &[&str], palette: &Palette) -> Html {
         let area = self.area;
         let cells = self.scan.stops.iter().flat_map(|(_, it)| it.shown());
         let mark = cells.map(|cell| cell.data_mark(self.metric)).max().unwrap_or_default();
@@ -149,7 +149,7 @@ impl<'a> Panel<'a> {
         self.marks(store, offset).into_iter().map(|(x, it)| (x, self.height_of(it.value))).collect()
     }
 
-    fn curve(&self, store: &str, style: &LineStyle, offset: f64, turn: Turn) -> Markup {
+    fn curve(&self, store: &str, style: &LineStyle, offset: f64, turn: Turn) -> Html {
         html! {
             (turn.path(&self.places(store, offset), &style.stroke))
             @for (x, estimate) in self.marks(store, offset) {

@@ -225,9 +225,7 @@ fn digest_of(encoded: &[u8]) -> Digest {
 impl Manifest {
     pub(crate) fn new(files: Option<Vec<FileEntry>>, chunks: Vec<Chunk>) -> Self {
         let listing = Listing::of(files.as_deref());
-        let Ok(encoded) = postcard::to_stdvec(&(listing, &chunks)) else {
-            unreachable!("plain data encodes")
-        };
+        let Ok(encoded) = postcard::to_vec(&(listing, &chunks)) else { unreachable!("plain data encodes") };
         Self::assemble(digest_of(&encoded), encoded.into(), files, chunks)
     }
 

@@ -193,7 +193,7 @@ async fn bytes_that_do_not_match_their_digest_are_refused_and_reported() {
     // ID, digest, size and metadata.
     let slot = Slot::Worker { node: byzantine.local(), part: 0 };
     let named = CheckpointId { slot, ..id(epoch, 1) };
-    let head = postcard::to_stdvec(&(named, promised, 6_u64, Metadata::new())).unwrap();
+    let head = postcard::to_vec(&(named, promised, 6_u64, Metadata::new())).unwrap();
     let forward = async |put: Frame| {
         let answer = byzantine.request(epoch.node, Class::Blob, put).await.unwrap();
         postcard::from_bytes::<Result<replication::Receipt, replication::StoreError>>(&answer.head).unwrap()
@@ -221,7 +221,7 @@ async fn forged_votes_are_refused_and_garbage_is_harmless() {
     let transport = cluster.transport(byzantine);
     // Forge a vote request for term 99 in the name of the other follower. The encoded fields are the vote
     // (term, candidate, committed flag), the last log ID (none) and the leader that transfers (none).
-    let head = postcard::to_stdvec(&((99_u64, Some(victim.0), false), None::<u8>, None::<u8>)).unwrap();
+    let head = postcard::to_vec(&((99_u64, Some(victim.0), false), None::<u8>, None::<u8>)).unwrap();
     let refusal = transport.request(epoch.node, Class::Election, Frame::new(VOTE, head)).await;
     assert!(
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("sent a message that claims to be from node")),
@@ -260,7 +260,7 @@ async fn a_leadership_transfer_takes_one_term_and_only_the_leader_can_start_it()
 
     let others: Vec<NodeId> = cluster.others(epoch.node);
     let head = ((epoch.counter, Some(epoch.node.0), true), others[0].0, None::<u8>);
-    let order = Frame::new(TRANSFER, postcard::to_stdvec(&head).unwrap());
+    let order = Frame::new(TRANSFER, postcard::to_vec(&head).unwrap());
     let refusal = cluster.transport(others[1]).request(others[0], Class::Election, order).await;
     assert!(
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("claims to be from node")),

@@ -236,14 +236,14 @@ async fn only_the_leader_sends_notices_and_a_group_is_not_bootstrapped_twice() {
     let epoch = cluster.agreed(None).await;
     let byzantine = cluster.transport(NodeId(2));
     let forged = Epoch { counter: epoch.counter + 1, node: epoch.node };
-    let head = postcard::to_stdvec(&(forged, None::<(u64, u64)>, set([1, 2, 3]))).unwrap();
+    let head = postcard::to_vec(&(forged, None::<(u64, u64)>, set([1, 2, 3]))).unwrap();
     let refusal = byzantine.request(NodeId(1), Class::Heartbeat, Frame::new(NOTICE, head)).await;
     assert!(
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("sent a message that claims to be from node")),
         "{refusal:?}"
     );
     for (from, at) in [(2, 1), (1, 2)] {
-        let head = postcard::to_stdvec(&set([1, 2, 3])).unwrap();
+        let head = postcard::to_vec(&set([1, 2, 3])).unwrap();
         let bootstrap = Frame::new(BOOTSTRAP, head);
         let transport = cluster.transport(NodeId(from));
         let refusal = transport.request(NodeId(at), Class::Election, bootstrap).await;
