@@ -92,6 +92,9 @@ impl From<StoreError> for Error {
                 "only {left} running hosts would be left, and a quorum would need {needed}; start or remove the \
                  unreachable hosts first"
             )),
+            StoreError::Unavailable { .. } => {
+                Self::Unavailable(format!("{error}; see `checkpoint-store status`"))
+            }
             _ => Self::Unavailable(error.to_string()),
         }
     }

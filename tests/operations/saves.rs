@@ -55,6 +55,18 @@ fn an_overdue_put_without_a_lease_is_in_the_log() {
 }
 
 #[test]
+fn a_put_that_the_leader_cannot_store_says_where_to_look() {
+    let mut hosts = with_three_replicas();
+    hosts.daemons.remove(&3);
+    hosts.exits(
+        1,
+        "seq 10000 > file; checkpoint-store put --job plain file",
+        3,
+        "; see `checkpoint-store status`",
+    );
+}
+
+#[test]
 fn an_overdue_save_is_in_the_log_and_in_jobs() {
     let mut hosts = with_three_replicas();
     let script = format!("{UNTIL_GO}; rm go; seq 10000 > ckpt/step; checkpoint-store put ckpt; {UNTIL_GO}");

@@ -116,17 +116,16 @@ impl Cycle {
 
     /// A file that ticks, such as a server's database, may also take the last step of a checkpoint.
     fn expect_ticks(&self) -> Vec<Range<Duration>> {
-        let spans = self.history.tick_spans();
+        let ticking: Vec<_> = self.history.ticks().filter_map(|ticks| Some((ticks.span()?, ticks))).collect();
         let expect_tick = |series: &Series| {
             let [.., previous, last] = series[..] else { return None };
-            // It may also tick only during an evaluation. The wait must then end within the training, which is the longer half.
-            let longest_wait = nearly(Laps::of(series).longest() / 2).min(self.patience);
-            let wait = last.rested..last.rested + longest_wait;
+            let lap = previous.rested..last.rested;
+            let stopped = ticking.iter().filter(|(span, _)| lap.start < span.start && span.end <= lap.end);
+            let ticks_in_training = stopped.map(|(_, ticks)| ticks.fills(&lap)).max()?;
 
-            let has_stopped =
-                |span: &Range<Duration>| previous.rested < span.start && span.end <= last.rested;
-            let is_awaited = self.history.rested < wait.end && spans.iter().any(has_stopped);
-            is_awaited.then_some(wait)
+            // The training is the longer half of a lap. A wait for a file that ticks in the other half must end within it.
+            let brief = nearly(Laps::of(series).longest() / 2).min(self.patience);
+            Some(lap.end..lap.end + if ticks_in_training { self.patience } else { brief })
         };
         self.series.iter().filter_map(expect_tick).collect()
     }

@@ -5,6 +5,7 @@ mod laps;
 mod pace;
 mod pauses;
 mod series;
+mod ticks;
 
 use std::cell::{Ref, RefCell};
 

@@ -153,7 +153,11 @@ impl Pace {
             // A progress report pauses longest while the checkpoint is written.
             self.all.interrupt(now);
         } else {
-            self.all.observe(changes.iter().any(|change| !self.chatters(&change.path)), is_inside, now);
+            let has_change = changes.iter().any(|change| !self.chatters(&change.path));
+            self.all.observe(has_change, is_inside, now);
+            if has_change {
+                self.all.observe_cycle(&self.cycle);
+            }
         }
         if !changes.is_empty() {
             let required_rest = self.calm.required_rest().max(self.large.required_rest());

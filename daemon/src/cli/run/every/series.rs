@@ -1,13 +1,13 @@
 //! Records a program's writes, and sorts them into *series*: the versions of one file, whether they overwrite each other
 //! or have numbered names. This module does no I/O.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::ticks::Ticks;
 use crate::folder::{Change, ChangeKind, without_numbers};
 
 /// So many of a file's last writes are remembered.
@@ -16,10 +16,7 @@ pub(super) const LAST_WRITES: usize = 16;
 pub(super) const WRITE_GAP: Duration = Duration::from_secs(2);
 /// A small file may be written in steps, as a database is, so that a few looks see one write.
 const MAX_SMALL_WRITE: Duration = Duration::from_millis(250);
-/// A small file *ticks* if it changes so often between two checkpoints, with at least this much time between two ticks.
-const TICKS: usize = 4;
-const MIN_TICK: Duration = Duration::from_millis(500);
-/// A file that is removed after less rest was a temporary one.
+/// A file that is removed after less rest may have been a temporary one.
 const TEMPORARY: Duration = Duration::from_secs(1);
 /// The pauses between the shards of one checkpoint add up to less.
 const MAX_SHARD_SPAN: Duration = Duration::from_secs(120);
@@ -68,10 +65,10 @@ struct File {
     name: Vec<u8>,
     writes: Series,
     changed_at: Instant,
-    /// The value of [`History::rested`] then.
-    changed_rested: Duration,
-    /// Those values at its last ticks, oldest first.
-    ticks: Vec<Duration>,
+    /// In values of [`History::rested`].
+    ticks: Ticks,
+    /// How long it had rested since its last write, if it was removed.
+    lifetime: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -97,9 +94,12 @@ impl History {
         }
         for (number, change) in changes.iter().filter(|change| change.file_bytes.is_some()).enumerate() {
             match change.kind {
-                ChangeKind::Removed => self.forget_if_temporary(change),
+                ChangeKind::Removed => self.record_removal(change),
                 _ => self.record(change, number, now),
             }
+        }
+        if changes.iter().any(|change| change.kind == ChangeKind::Removed) {
+            self.forget_temporary_files();
         }
         self.observed_at = now;
 
@@ -111,11 +111,17 @@ impl History {
         }
     }
 
-    fn forget_if_temporary(&mut self, Change { path, .. }: &Change) {
-        let last = self.files.get(path).and_then(|file| file.writes.last());
-        if last.is_some_and(|last| self.rested < last.rested + TEMPORARY) {
-            self.files.remove(path);
+    fn record_removal(&mut self, Change { path, .. }: &Change) {
+        if let Some(file) = self.files.get_mut(path) {
+            file.lifetime = file.writes.last().map(|last| self.rested - last.rested);
         }
+    }
+
+    /// A quick program's numbered files are as short-lived as temporary ones, but one of their versions remains.
+    fn forget_temporary_files(&mut self) {
+        let present = self.files.values().filter(|file| file.lifetime.is_none());
+        let names: BTreeSet<_> = present.map(|file| file.name.clone()).collect();
+        self.files.retain(|_, file| names.contains(&file.name) || file.lifetime >= Some(TEMPORARY));
     }
 
     fn record(&mut self, Change { path, kind, file_bytes }: &Change, number: usize, now: Instant) {
@@ -123,8 +129,8 @@ impl History {
             name: without_versions(path),
             writes: Vec::new(),
             changed_at: now,
-            changed_rested: self.rested,
-            ticks: Vec::new(),
+            ticks: Ticks::default(),
+            lifetime: None,
         };
         let file = self.files.entry(path.clone()).or_insert_with(new);
         let may_grow =
@@ -143,18 +149,14 @@ impl History {
         }
         file.writes.drain(..file.writes.len().saturating_sub(LAST_WRITES));
         file.changed_at = now;
-        file.changed_rested = self.rested;
-
-        if is_small(*file_bytes) && file.ticks.last().is_none_or(|last| self.rested >= *last + MIN_TICK) {
-            file.ticks.push(self.rested);
-            file.ticks.drain(..file.ticks.len().saturating_sub(TICKS));
+        file.lifetime = None;
+        if is_small(*file_bytes) {
+            file.ticks.record(self.rested);
         }
     }
 
-    /// Returns for each file that has ticked the time from the oldest of its last ticks to its last change.
-    pub(super) fn tick_spans(&self) -> Vec<Range<Duration>> {
-        let ticking = self.files.values().filter(|file| file.ticks.len() == TICKS);
-        ticking.map(|file| file.ticks[0]..file.changed_rested).collect()
+    pub(super) fn ticks(&self) -> impl Iterator<Item = &Ticks> {
+        self.files.values().map(|file| &file.ticks)
     }
 
     pub(super) fn writes_of(&self, path: &Path) -> &[Write] {

@@ -275,6 +275,41 @@ fn saved_writes(writes: &[(usize, &[&str])]) -> Vec<u32> {
 }
 
 #[test]
+fn a_quick_program_is_saved_again_soon_after_one_long_round() {
+    let mut looks = Vec::new();
+    for epoch in 0..100 {
+        looks.extend(vec![
+            Look { changes: Vec::new(), epoch: Some(epoch) };
+            if epoch == 20 { 200 } else { 10 }
+        ]);
+        looks.push(Look { changes: vec![change("model", ChangeKind::Written, 10)], epoch: None });
+    }
+    let saves = Run::of(&looks, 10, 1).saves;
+    assert!(saves.iter().any(|(_, epoch)| (Some(21)..=Some(23)).contains(epoch)), "{saves:?}");
+}
+
+#[test]
+fn a_quick_program_is_saved_as_often_if_it_removes_its_old_files() {
+    let saves = |training, removes: bool| {
+        let mut looks = Vec::new();
+        for epoch in 1..100 {
+            let file = |epoch, kind| change(&format!("model-{epoch}"), kind, 10);
+            let old = (removes && epoch > 1).then(|| file(epoch - 1, ChangeKind::Removed));
+            looks.extend(vec![Look { changes: Vec::new(), epoch: Some(epoch) }; training]);
+            looks.push(Look {
+                changes: old.into_iter().chain([file(epoch, ChangeKind::Written)]).collect(),
+                epoch: None,
+            });
+        }
+        Run::of(&looks, 30, 1).saves
+    };
+    for training in [3, 5, 9, 15] {
+        assert!(!saves(training, false).is_empty(), "{training}");
+        assert_eq!(saves(training, true), saves(training, false), "{training}");
+    }
+}
+
+#[test]
 fn a_servers_wait_for_its_clients_delays_only_the_save_of_its_first_round() {
     let round: &[&str] = &["database", "model"];
     for (start, wait, pause) in [(30, 200, 100), (30, 6000, 100), (200, 120, 70), (30, 600, 40)] {

@@ -181,6 +181,31 @@ fn a_database_that_ticks_during_the_rounds_is_saved_with_its_row_after_the_model
 }
 
 #[test]
+fn an_occasional_long_evaluation_before_that_row_neither_draws_the_saves_nor_prevents_them() {
+    for seed in SEEDS {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let tick = rng.random_range(6..30);
+        let clients = rng.random_range(5..10);
+        let evaluation = rng.random_range(tick * clients / 2..2 * tick * clients);
+        let evaluated_every = rng.random_range(2..6);
+        let model = change("model", ChangeKind::Written, *[1000, LARGE].choose(&mut rng).unwrap());
+
+        let mut looks = Vec::new();
+        for round in 1..=ROUNDS {
+            let mut client = vec![Look { changes: Vec::new(), epoch: Some(round) }; tick];
+            client[0].changes = write("database").changes;
+            looks.extend(vec![client; clients].concat());
+            looks.push(Look { changes: vec![model.clone()], epoch: None });
+            looks.extend(vec![Look::default(); if round % evaluated_every == 0 { evaluation } else { 0 }]);
+        }
+
+        let case = format!("seed {seed}: {tick}, {clients}, {evaluation}, {evaluated_every}, {model:?}");
+        assert_whole_from(0, &looks, &case);
+        assert!(Run::of(&looks, 10, 1).longest_wait(looks.len()) < looks.len() as u32 / 4, "{case}");
+    }
+}
+
+#[test]
 fn a_file_that_ticks_only_inside_the_checkpoints_prevents_no_save() {
     let server = Server { trainings: &[55], gaps: &[50], ..SERVER };
     let mut looks = server.looks(&mut ChaCha8Rng::seed_from_u64(0));
