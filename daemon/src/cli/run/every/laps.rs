@@ -116,8 +116,10 @@ impl<'a> Laps<'a> {
             let lap = first.rested + MIN_TRAINING..second.rested;
             since(other, first).iter().filter(|write| lap.contains(&write.rested)).count() == 1
         };
-        let mut laps =
-            last(self.series, LAST_WRITES).array_windows().filter(|[_, second]| other[0] < *second);
+        // A program may write all of its files at its start, without the pauses of a checkpoint.
+        let is_start = |lap: &&[Write; 2]| lap[0] <= other[0] && !has_turn(lap);
+        let laps = last(self.series, LAST_WRITES).array_windows().filter(|[_, second]| other[0] < *second);
+        let mut laps = laps.skip_while(is_start);
         laps.next().is_some_and(has_turn) && laps.all(has_turn)
     }
 

@@ -7,21 +7,23 @@ use crate::cli::run::every::series::LAST_WRITES;
 
 const ROUNDS: u32 = 40;
 
-/// A server that writes its model, pauses, and then writes its small database.
+/// A server that writes one file, pauses, and then writes another.
 #[derive(Debug, Clone, Copy)]
 struct Server {
     start: usize,
+    files: &'static [&'static str; 2],
     /// It writes these files at its start too.
     initial_files: &'static [&'static str],
     /// The length of each round is drawn from these.
     trainings: &'static [usize],
     gaps: &'static [usize],
-    /// Two looks may see one write of the database.
+    /// Two looks may see one write of the second file.
     commits_twice: bool,
 }
 
 const SERVER: Server = Server {
     start: 1,
+    files: &["model", "database"],
     initial_files: &[],
     trainings: &[45, 50, 55],
     gaps: &[38, 40, 42],
@@ -41,10 +43,10 @@ impl Server {
 
         for round in 1..=ROUNDS {
             looks.extend(idle(Some(round - 1), *self.trainings.choose(rng).unwrap()));
-            looks.push(write("model"));
+            looks.push(write(self.files[0]));
             looks.extend(idle(None, *self.gaps.choose(rng).unwrap()));
             let commits = 1 + usize::from(self.commits_twice && rng.random());
-            looks.extend(vec![write("database"); commits]);
+            looks.extend(vec![write(self.files[1]); commits]);
         }
         looks
     }
@@ -75,6 +77,9 @@ fn the_longer_pause_is_the_training_whatever_the_program_writes_at_its_start() {
             assert_whole_after_round(1, Server { start, initial_files, ..SERVER });
         }
     }
+
+    let files = &["database", "model"];
+    assert_whole_after_round(1, Server { files, initial_files: files, ..SERVER });
 }
 
 #[test]
