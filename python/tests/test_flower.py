@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import io
 import itertools
 import logging
@@ -119,9 +120,20 @@ class Plain(Grid):
     def __init__(self, kill_at: int | None = None) -> None:
         self.requests = 0
         self.kill_at = kill_at
+        self.replies: Iterable[Message] = []
         compat.set_identity(1, 1)
 
-    set_run = run = create_message = push_messages = pull_messages = None  # type: ignore[assignment]
+    set_run = run = create_message = None  # type: ignore[assignment]
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        by_id = {str(number): message for number, message in enumerate(messages)}
+        for message_id, message in by_id.items():
+            compat.set_message_id(message, message_id)
+        self.replies = self.send_and_receive(by_id.values())
+        return list(by_id)
+
+    def pull_messages(self, *_: Any, **__: Any) -> Iterable[Message]:
+        return self.replies
 
     def get_node_ids(self) -> Iterable[int]:
         return range(NODES)
@@ -209,6 +221,12 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
 }
 
 
+def arrays_for(strategy_name: str) -> dict[str, Array]:
+    """Return the model's arrays. Stock Flower allows no integers in QFedAvg and with differential privacy."""
+    allows_integers = strategy_name != "QFedAvg" and "clipping" not in strategy_name
+    return {key: array for key, array in model().items() if allows_integers or key != "batches"}
+
+
 def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
     return MetricRecord({"sum": np.float64(sum(array.numpy().sum() for array in arrays.values())), "in": server_round})
 
@@ -246,8 +264,7 @@ class FlowerTest(unittest.TestCase):
 class RuntimeTest(FlowerTest):
     def test_every_strategy_matches_stock_flower_wherever_it_is_killed(self) -> None:
         for name, make in STRATEGIES.items():
-            # It subtracts in place, which integers do not allow.
-            arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
+            arrays = arrays_for(name)
 
             def app(grid: Grid, _: Any = None, make: Any = make, arrays: Any = arrays) -> Any:
                 return outcome(start(make(), grid, arrays=ArrayRecord(arrays)))
@@ -438,6 +455,52 @@ class RuntimeTest(FlowerTest):
             return cids
 
         self.assertEqual(sample(range(8)), sample(reversed(range(8))))
+
+    def test_replies_are_pulled_by_either_name_of_the_filter_or_without_one(self) -> None:
+        def app(grid: Grid, _: Context) -> list[list[int]]:
+            content = RecordDict({"arrays": model()})
+            nodes = sorted(grid.get_node_ids())
+            ids = list(grid.push_messages([Message(content, node, "query") for node in nodes]))
+            pulls = [
+                grid.pull_messages([]),
+                grid.pull_messages(message_ids=ids[:1]),
+                grid.pull_messages(reply_to_message_ids=ids[1:2]),
+                grid.pull_messages(),
+            ]
+            return [[nodes.index(reply.metadata.src_node_id) for reply in replies] for replies in pulls]
+
+        self.assertEqual(Mortal(echo).finish(app), [[], [0], [1], [2, 3, 4]])
+
+    def test_a_strategy_waits_for_slow_replies_without_polling(self) -> None:
+        class Slow(Mortal):
+            """Delivers messages only once the server waits for their replies."""
+
+            def send(self, message: Json, files: Files) -> None:
+                deliver = functools.partial(super().send, message, files)
+                if message["type"] == "send":
+                    waiting.append(deliver)
+                    vars(self.server._changed)["wait"] = lambda _: waiting.pop(0)()
+                else:
+                    deliver()
+
+        waiting: list[Callable[[], None]] = []
+        with patch("flwr.serverapp.strategy.strategy_utils.sleep", side_effect=AssertionError("polled")):
+            result = Slow(answer).finish(lambda grid, _: start(FedAvg(), grid))
+        self.assertEqual(outcome(result), outcome(start(FedAvg(), Plain())))
+
+    def test_should_stop_ends_a_job_in_the_same_round_wherever_it_is_killed(self) -> None:
+        def app(grid: Grid, _: Any = None) -> tuple[Any, ...]:
+            seen: list[bytes] = []
+
+            def should_stop(_: int, result: Result) -> bool:
+                seen.append(result.arrays["weight"].numpy().tobytes())
+                return len(seen) == ROUNDS
+
+            return outcome(FedAvg().start(grid, model(), 10, should_stop=should_stop)), seen
+
+        expected = app(Plain())
+        for kill_at in range(1, 3 * ROUNDS + 1):
+            self.assertEqual(Mortal(answer, kill_at=[kill_at]).finish(app), expected)
 
     def test_a_client_that_has_lost_its_state_is_reported(self) -> None:
         hosts = Mortal(client.app, 3, config(), kill_at=[3])

@@ -28,7 +28,7 @@ from checkpoint_store.flower.packing import MODEL, Packer, Unpacker
 from checkpoint_store.flower.server import Undeliverable
 from checkpoint_store.flower.streams import Borrowed, File, parts_of
 from flower_hosts import agree, client, config, server, uninterrupted
-from test_flower import STRATEGIES, FlowerTest, Mortal, Plain, answer, echo, model, outcome, start
+from test_flower import STRATEGIES, FlowerTest, Mortal, Plain, answer, arrays_for, echo, model, outcome, start
 
 # `FlowerTest` replaces it.
 COLLECT = gc.collect
@@ -131,7 +131,7 @@ class CopiesTest(BorrowingTest):
 class BorrowedArrayTest(BorrowingTest):
     def test_every_strategy_and_kind_of_app_gives_the_same_bits(self) -> None:
         for name, make in STRATEGIES.items():
-            arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
+            arrays = arrays_for(name)
 
             def app(grid: Grid, _: Any = None, make: Any = make, arrays: Any = arrays) -> Any:
                 return outcome(start(make(), grid, arrays=ArrayRecord(arrays)))

@@ -299,6 +299,8 @@ class WarningTest(ReplayTest):
             def __init__(self, grid: Grid) -> None:
                 self.grid = grid
                 self.get_node_ids = grid.get_node_ids
+                self.push_messages = grid.push_messages
+                self.pull_messages = grid.pull_messages
 
             def send_and_receive(self, messages: Iterable[Message], timeout: Any = None) -> Any:
                 return self.grid.send_and_receive(messages)

@@ -1,13 +1,14 @@
-"""Wraps every use of flwr's private API, which can change between releases. Tested with flwr 1.22, 1.30 and 1.42."""
+"""Wraps every use of flwr's private API, which can change between releases. Tested with flwr 1.22, 1.30 and 1.47."""
 
 from __future__ import annotations
 
+import functools
 import importlib
 import logging
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from flwr.app import Error, Message, Metadata, RecordDict
 from flwr.common import Parameters, config
 from flwr.server import LegacyContext
 
-NEWEST_TESTED = (1, 42)
+NEWEST_TESTED = (1, 47)
 VERSION = tuple(map(int, flwr.__version__.split(".")[:2]))
 
 SERVER_NODE_ID = 1
@@ -118,6 +119,21 @@ def on_new_workflow(callback: Callable[[LegacyContext], None]) -> None:
         callback(context)
 
     LegacyContext.__init__ = observed  # type: ignore[method-assign, assignment]
+
+
+@contextmanager
+def around_polling(wrapper: Callable[..., list[Message]]) -> Iterator[None]:
+    """Have `Strategy.start()` call `wrapper` with its function that polls for replies, and with that one's arguments.
+
+    Older flwr has no such function, and calls `Grid.send_and_receive()`.
+    """
+    names = vars(importlib.import_module("flwr.serverapp.strategy.strategy"))
+    poll = names.get("send_and_receive")
+    names["send_and_receive"] = functools.partial(wrapper, poll)
+    try:
+        yield
+    finally:
+        names["send_and_receive"] = poll
 
 
 def set_workflow_model(context: LegacyContext, model: Parameters) -> None:

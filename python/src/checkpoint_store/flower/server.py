@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any, cast
 
 from flwr.app import Context, Error, Message, RecordDict
@@ -132,7 +133,8 @@ class Server(Grid):
                 self._send({"type": "attendance", **report}, {})
 
         try:
-            app(self, context)
+            with compat.around_polling(self._poll_once):
+                app(self, context)
             self._recorder.close()
         finally:
             self._recorder.abandon()
@@ -221,10 +223,17 @@ class Server(Grid):
         self._collector.collect()
         return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+    def pull_messages(
+        self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
+    ) -> list[Message]:
+        """Return the replies that have come: to these messages, or else to all. Older flwr has only `message_ids`."""
+        if reply_to_message_ids is not None and message_ids is not None:
+            raise ValueError("pull_messages() takes either reply_to_message_ids or message_ids")
+        ids = message_ids if reply_to_message_ids is None else reply_to_message_ids
+
         with self._changed:
             now = time.monotonic()
-            known = {key: self._pending[key] for key in message_ids if key in self._pending}
+            known = {key: self._pending[key] for key in (self._pending if ids is None else ids) if key in self._pending}
             due = {
                 key: self._pending.pop(key)
                 for key, pending in known.items()
@@ -239,18 +248,43 @@ class Server(Grid):
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         ids = self.push_messages(messages)
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        self._await_replies(ids, _deadline_after(timeout))
+        replies = self.pull_messages(ids)
+        self._end_exchange(ids)
+        return replies
+
+    def _poll_once(
+        self, poll: Callable[..., list[Message]], grid: Grid, messages: Iterable[Message], timeout: float
+    ) -> list[Message]:
+        """Run Flower's `poll` on the app's `grid`, but let its first pull wait as `send_and_receive()` does.
+
+        By itself, it sleeps a second between two pulls, and leaves a client that hangs running.
+        """
+        deadline = _deadline_after(timeout)
+        awaited: list[str] = []
+
+        def pull(ids: Iterable[str]) -> Iterable[Message]:
+            awaited.extend(ids)
+            self._await_replies(ids, deadline)
+            return grid.pull_messages(ids)
+
+        patient = SimpleNamespace(push_messages=grid.push_messages, pull_messages=pull, get_node_ids=grid.get_node_ids)
+        replies = poll(patient, messages, timeout)
+        self._end_exchange(awaited)
+        return replies
+
+    def _await_replies(self, ids: Iterable[str], deadline: float) -> None:
         with self._changed:
             for pending in [self._pending[key] for key in ids if key in self._pending]:
                 while pending.reply is None and (left_s := min(deadline, pending.expires_at) - time.monotonic()) > 0:
                     self._changed.wait(min(left_s, threading.TIMEOUT_MAX))
-        replies = self.pull_messages(ids)
+
+    def _end_exchange(self, ids: Iterable[str]) -> None:
         with self._changed:
             late = {key: self._pending.pop(key) for key in ids if key in self._pending}
         self._cancel(late)
         if not self._recorder.is_recording:
             self._conclude_steps()
-        return replies
 
     def _step_of(self, message_type: str) -> Step:
         """Return the step to which a new message belongs."""
@@ -469,6 +503,10 @@ class Server(Grid):
             answer = self._answer
             self._answer = None
             return answer
+
+
+def _deadline_after(timeout_s: float | None) -> float:
+    return time.monotonic() + (math.inf if timeout_s is None else timeout_s)
 
 
 @functools.cache
