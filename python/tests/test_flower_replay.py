@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import logging
 import os
@@ -25,6 +26,7 @@ from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
+from checkpoint_store import Refused
 from checkpoint_store.flower import Replicated, Unfaithful, effects, fidelity, main, replicated
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
@@ -271,6 +273,37 @@ class FaithfulTest(ReplayTest):
         hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
         self.assertEqual((self.fail_over(app, 19, hosts[0]), self.warnings), (hosts[1].finish(app), ""))
 
+    def test_a_wrapper_of_the_grid_keeps_its_attributes(self) -> None:
+        class Budget:
+            def __init__(self, grid: Grid) -> None:
+                self.grid = grid
+                self.get_node_ids = grid.get_node_ids
+                self.push_messages = grid.push_messages
+                self.replies = 0
+
+            def pull_messages(self, ids: Iterable[str]) -> list[Message]:
+                replies = list(self.grid.pull_messages(ids))
+                self.replies += len(replies)
+                return replies
+
+        def app(grid: Grid, _: Context) -> tuple[list[int], int]:
+            budget: Any = Budget(grid)
+            result = FedAvg().start(budget, small(), 20, should_stop=lambda *_: budget.replies >= 24)
+            return list(result.train_metrics_clientapp), budget.replies
+
+        for kill_at in range(AFTER_ROUND_4 - 2, AFTER_ROUND_4 + 1):
+            self.assertEqual(self.fail_over(app, kill_at), ([1, 2, 3, 4, 5, 6], 24))
+
+    def test_should_stop_cannot_change_where_the_stored_rounds_have_ended(self) -> None:
+        def app(grid: Grid, _: Context) -> list[int]:
+            # The first server ends the first fit after round 2. A later one wants to end only the second, at once.
+            is_first = not self.hosts.checkpoints
+            first = FedAvg().start(grid, small(), 9, should_stop=lambda at, _: is_first and at == 2)
+            second = FedAvg().start(grid, first.arrays, 9, should_stop=lambda *_: not is_first)
+            return [len(result.train_metrics_clientapp) for result in (first, second)]
+
+        self.assertEqual(self.fail_over(app), [2, 2])
+
     def test_the_apps_own_log_is_not_muted(self) -> None:
         self.fail_over(
             lambda grid, _: FedAvg().start(
@@ -318,6 +351,20 @@ class WarningTest(ReplayTest):
             self.assertRegex(
                 self.warnings, r"^rounds 1 to \d is not faithful: send_and_receive\(\) in test_flower_replay.py[^\n]*$"
             )
+
+    def test_a_loop_that_waits_for_replies_in_a_replay_fails_instead_of_hanging(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            averaging = FedAvg()
+            for at in range(1, 8):
+                ids = list(grid.push_messages(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+                pulls = (list(grid.pull_messages(ids)) for _ in range(1000))
+                averaging.aggregate_train(at, next(replies for replies in pulls if len(replies) == 2))
+
+        with (
+            patch("checkpoint_store.flower.replay.monotonic", itertools.count().__next__),
+            self.assertRaisesRegex(Refused, "waits for replies in round 1, .* as many replies as"),
+        ):
+            self.fail_over(app, kill_at=6)
 
     def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
         clean = (

@@ -40,7 +40,16 @@ from .packing import MODEL, Files, Json
 from .rebuilt import Rebuilt
 from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
-from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, is_app_code, pack_error
+from .state import (
+    OPTIMIZER_ATTRIBUTES,
+    STRATEGIES,
+    Generators,
+    StatePacker,
+    Tracker,
+    is_app_code,
+    is_app_object,
+    pack_error,
+)
 
 _T = TypeVar("_T")
 
@@ -98,6 +107,7 @@ class Recorder:
         self._options = options
         self.checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
+        self._wrapper: Any = None
         self._variables = effects.Variables()
         self._unrestored: dict[str, str] = {}
         self._shared = Tracker(self._warn, self._unrestored)
@@ -196,6 +206,11 @@ class Recorder:
             if caller.f_code.co_name in effects.GRID_METHODS and is_app_code(caller.f_code.co_filename):
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
+    def on_pull(self) -> None:
+        """Call this from the `Grid` when the app pulls for replies in vain, and none is on its way."""
+        if self._replay is not None:
+            self._replay.check_polling(self._round)
+
     def on_node_ids(self, node_ids: list[int]) -> list[int]:
         """Return what `Grid.get_node_ids()` should return if `node_ids` are available.
 
@@ -292,6 +307,8 @@ class Recorder:
                 if callable(arguments.get("evaluate_fn")):
                     self._variables.add_closures(arguments["evaluate_fn"])
                     arguments["evaluate_fn"] = self._wrap_evaluation(arguments["evaluate_fn"])
+                if callable(arguments.get("should_stop")):
+                    arguments["should_stop"] = self._wrap_should_stop(arguments["should_stop"])
             call = Call(call.name, call.method, list(bound.args), bound.kwargs)
         if self._in_start:
             return call.method(*call.args, **call.kwargs)
@@ -315,6 +332,18 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             self._track(self._current)
             return self._evaluate(self._current, Call("evaluate_fn", evaluate_fn, list(args), kwargs))
+
+        return intercepted
+
+    def _wrap_should_stop(self, should_stop: Callable[..., Any]) -> Callable[..., Any]:
+        """A replay calls it for what it remembers, but keeps the recorded course, whatever a clock says now."""
+
+        @functools.wraps(should_stop)
+        def intercepted(*args: Any, **kwargs: Any) -> Any:
+            answer = should_stop(*args, **kwargs)
+            if self._replay is None or self._current is None or self._is_manual:
+                return answer
+            return self._replay.is_last_round(self._current)
 
         return intercepted
 
@@ -355,6 +384,7 @@ class Recorder:
         tracker = self._track(fit)
         if not fit.is_legacy:
             tracker.add_mapping("train_config", call.get(2, "config"))
+            self._track_wrapper(_grid_of(call))
         self._note_initial_model(fit, model)
         self._round += 1
         fit.round = server_round
@@ -417,7 +447,7 @@ class Recorder:
         ):
             place = effects.place_of(caller.f_code)
         else:
-            place = effects.wrapper_of(call.get(3, "grid")) if len(call.args) + len(call.kwargs) > 3 else None
+            place = effects.wrapper_of(_grid_of(call))
         if place:
             self._foresee(fidelity.READS_MESSAGES.format(place=place))
         with _seeded(repr((self._sampling_seed, self._round, phase))):
@@ -547,6 +577,13 @@ class Recorder:
             fit.tracker.add_object(fit.name, fit.strategy(), self.ignore)
             self._variables.add_closures(fit.strategy())
         return fit.tracker
+
+    def _track_wrapper(self, grid: Any) -> None:
+        """Store the attributes of the app's own wrapper of the `Grid`, because a replay passes it no messages."""
+        if grid is not self._wrapper and is_app_object(grid):
+            self._wrapper = grid
+            strategies = [name for name, value in vars(grid).items() if isinstance(value, STRATEGIES)]
+            self._shared.add_object("grid", grid, strategies)
 
     def _check_origin(self, model: ArrayRecord) -> None:
         """Raise `OtherJob` if the initial arrays differ in names or shapes from the checkpointed job's.
@@ -794,6 +831,11 @@ def save(server_round: int, value: Any) -> None:
     """
     if active is not None:
         active.save(server_round, value)
+
+
+def _grid_of(call: Call) -> Any:
+    """Return the grid that a `configure_*` method gets, if it takes one."""
+    return call.get(3, "grid") if len(call.args) + len(call.kwargs) > 3 else None
 
 
 def _loop_of(fit: Fit, caller: FrameType) -> str | None:

@@ -9,11 +9,13 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any
 
 import flwr
 from flwr.app import ArrayRecord
 
+from ..errors import Refused
 from . import effects, fidelity
 from .calls import Call, Fit, checksum_of, copy_of
 from .checkpoints import Checkpoints, Entry, Key
@@ -26,6 +28,8 @@ from .state import StateUnpacker, Tracker, unpack_error
 
 # Two evaluations agree within this relative error, which allows for the rounding of another processor.
 _TOLERANCE = 1e-4
+# A loop may poll for a fixed time in each round. One that polls for longer waits for replies that will never come.
+_MAX_POLLING_S = 60
 
 
 @dataclass(frozen=True)
@@ -75,6 +79,8 @@ class Replay:
         self._last_missing = max(self._missing.values(), default=0)
         self._has_evaluations = any(key[2] == "evaluate" for key in self.entries)
         self._needs_missing = False
+        # When the app has first pulled for replies in each round.
+        self._first_pulls: dict[int, float] = {}
         self.rebuilt = Rebuilt(run.get("rebuilt"))
         if "rebuilt" not in run and self._has_evaluations:
             self.rebuilt.note_unstored(["the evaluation, which an earlier version has not watched"])
@@ -110,6 +116,20 @@ class Replay:
             cause = fidelity.NEEDS_ROUNDS.format(option=self._options.budget_name)
             self._fidelity.report(cause, self._missing, needs, is_harmful=True)
             self._fidelity.stop_if_harmed()
+
+    def check_polling(self, job_round: int) -> None:
+        """Call this when the app pulls for replies. Stops the job if it would do so for ever."""
+        now = monotonic()
+        if now - self._first_pulls.setdefault(job_round, now) > _MAX_POLLING_S:
+            self._fidelity.error = Refused(
+                f"the app waits for replies in round {job_round}, which is replayed without messages. "
+                "Let it wait only for as many replies as the strategy has returned messages"
+            )
+            self._fidelity.raise_if_stopped()
+
+    def is_last_round(self, fit: Fit) -> bool:
+        """Return whether the checkpoints have no later round of `fit`."""
+        return bool(fit.round >= self.run["fits"][fit.index]["round"])
 
     def close(self) -> None:
         """Undo what the replay has changed in this process."""

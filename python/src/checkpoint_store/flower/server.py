@@ -239,6 +239,8 @@ class Server(Grid):
                 for key, pending in known.items()
                 if pending.reply or pending.expires_at <= now
             }
+        if not known:
+            self._recorder.on_pull()
         self._cancel({key: pending for key, pending in due.items() if pending.reply is None})
 
         replies = [self._reply(key, due[key]) for key in sorted(due, key=lambda key: due[key].node_id)]

@@ -643,6 +643,11 @@ def is_plain_object(value: Any) -> bool:
     return _is_plain_class(type(value))
 
 
+def is_app_object(value: Any) -> bool:
+    """Return whether `value` has attributes, and its class is the app's own."""
+    return hasattr(value, "__dict__") and _is_app_class(type(value))
+
+
 def _is_plain_class(cls: type) -> bool:
     if _is_estimator(cls):
         return True
