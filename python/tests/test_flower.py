@@ -117,6 +117,9 @@ def echo(message: Message, _: Context) -> Message:
 class Plain(Grid):
     """A Grid that calls clients directly, bypassing the runtime. Raises `Killed` at request number `kill_at`."""
 
+    # It stands in for Flower's own Grid. Checkpoints would have its attributes, as those of an app's wrapper.
+    __slots__ = ("kill_at", "replies", "requests")
+
     def __init__(self, kill_at: int | None = None) -> None:
         self.requests = 0
         self.kill_at = kill_at
