@@ -304,6 +304,21 @@ class FaithfulTest(ReplayTest):
 
         self.assertEqual(self.fail_over(app), [2, 2])
 
+    def test_slow_work_between_two_steps_of_a_round_is_not_taken_for_polling(self) -> None:
+        def app(grid: Grid, _: Context) -> int:
+            averaging = FedAvg()
+            for at in range(1, 7):
+                averaging.aggregate_train(
+                    at, grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid))
+                )
+                averaging.aggregate_evaluate(
+                    at, grid.send_and_receive(averaging.configure_evaluate(at, small(), ConfigRecord(), grid))
+                )
+            return at
+
+        with patch("checkpoint_store.flower.replay.monotonic", itertools.count(step=3600).__next__):
+            self.assertEqual(self.fail_over(app), 6)
+
     def test_the_apps_own_log_is_not_muted(self) -> None:
         self.fail_over(
             lambda grid, _: FedAvg().start(

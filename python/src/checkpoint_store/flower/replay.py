@@ -28,7 +28,7 @@ from .state import StateUnpacker, Tracker, unpack_error
 
 # Two evaluations agree within this relative error, which allows for the rounding of another processor.
 _TOLERANCE = 1e-4
-# A loop may poll for a fixed time in each round. One that polls for longer waits for replies that will never come.
+# A loop may poll for a fixed time in each step. One that polls for longer waits for replies that will never come.
 _MAX_POLLING_S = 60
 
 
@@ -79,8 +79,8 @@ class Replay:
         self._last_missing = max(self._missing.values(), default=0)
         self._has_evaluations = any(key[2] == "evaluate" for key in self.entries)
         self._needs_missing = False
-        # When the app has first pulled for replies in each round.
-        self._first_pulls: dict[int, float] = {}
+        # When the app has first pulled for replies since the last skipped call.
+        self._polling_since: float | None = None
         self.rebuilt = Rebuilt(run.get("rebuilt"))
         if "rebuilt" not in run and self._has_evaluations:
             self.rebuilt.note_unstored(["the evaluation, which an earlier version has not watched"])
@@ -120,7 +120,9 @@ class Replay:
     def check_polling(self, job_round: int) -> None:
         """Call this when the app pulls for replies. Stops the job if it would do so for ever."""
         now = monotonic()
-        if now - self._first_pulls.setdefault(job_round, now) > _MAX_POLLING_S:
+        if self._polling_since is None:
+            self._polling_since = now
+        elif now - self._polling_since > _MAX_POLLING_S:
             self._fidelity.error = Refused(
                 f"the app waits for replies in round {job_round}, which is replayed without messages. "
                 "Let it wait only for as many replies as the strategy has returned messages"
@@ -139,6 +141,7 @@ class Replay:
 
     def skip(self, fit: Fit, name: str) -> Entry:
         """Repeat the changes and the exception of the next call of the method `name`, and return its journal entry."""
+        self._polling_since = None
         key = fit.take_key(name)
         if (entry := self.entries.get(key)) is None:
             self._fidelity.find(
