@@ -27,7 +27,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from checkpoint_store import Refused
-from checkpoint_store.flower import Replicated, Unfaithful, effects, fidelity, main, replicated
+from checkpoint_store.flower import Replicated, Unfaithful, effects, fidelity, loops, main, replicated
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
 from compatibility import try_kind
@@ -391,7 +391,30 @@ class WarningTest(ReplayTest):
                 ["pass", "print(len(r))", "if m: pass", "self.last = r", "n = r; meter(n)", "return r[0]"]
             ):
                 (file := folder / f"{at}.py").write_text(clean + use)
-                self.assertEqual(effects.uses_messages(str(file), 2), use != "pass", use)
+                self.assertEqual(loops.uses_messages(str(file), 2), use != "pass", use)
+
+    def test_only_what_a_loop_carries_from_the_replies_to_its_end_is_a_stopping_variable(self) -> None:
+        loop = (
+            "def start(self):\n total = 0\n while {}:\n"
+            "  r = grid.send_and_receive(self.configure_train(1))\n  {}\n  a, m = self.aggregate_train(1, r)\n  {}"
+        )
+        evaluation = "self.total += len(grid.send_and_receive(self.configure_evaluate(1)))"
+        cases = [
+            ("total < 9", "", "total += len(r)", ["total"]),
+            ("True", "for one in r: total.append(one)", "mean = sum(total)\n  if mean > 1: return", ["total"]),
+            ("True", "total[0] = len(r)", "if total[0]: break", ["total"]),
+            ("budget.total < 9", "budget.total += len(r)", "", ["budget.total"]),
+            ("self.total < 9", "", "self.total += len(r)", ["self.total"]),
+            ("self.total < 9", "self.total += len(r)", "", []),
+            ("self.total < 9", "", evaluation, []),
+            ("True", "total += len(r)", "if total > 9: print(total)", []),
+            ("total < 9", "print(len(r))", "total += m['loss']", []),
+            ("True", "if any(one.has_error() for one in r): break", "", []),
+        ]
+        with new_host() as folder:
+            for at, (*parts, expected) in enumerate(cases):
+                (file := folder / f"loop-{at}.py").write_text(loop.format(*parts))
+                self.assertEqual(loops.stopping_variables(str(file), 4), expected, parts)
 
     def test_files_that_a_skipped_call_writes_are_named(self) -> None:
         def writing(write: Callable[[int, Any], Any]) -> App:

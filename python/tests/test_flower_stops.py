@@ -272,6 +272,19 @@ class OtherCourseTest(StopTest):
         self.assert_stops(app, "computes another model from the aggregate", 8)
         self.assert_stops(app, "changes the aggregate, and handles the single replies", 2)
 
+    def test_a_loop_that_ends_by_what_it_has_counted_of_the_replies(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            averaging = FedAvg()
+            total = 0
+            for at in range(1, 30):
+                replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+                total += len(replies)
+                averaging.aggregate_train(at, replies)
+                if total >= 14:
+                    break
+
+        self.assert_stops(app, "decides when to end by total", 8)
+
     def test_a_loop_that_sends_training_messages_of_its_own(self) -> None:
         def step(grid: Grid, arrays: ArrayRecord, _: Any) -> ArrayRecord:
             grid.send_and_receive([Message(RecordDict({"arrays": arrays}), 1001, "train")])

@@ -1,8 +1,7 @@
-"""Finds what an app does in the calls that a replay skips, and what it does with the messages that a replay lacks."""
+"""Finds what an app does in the calls that a replay skips."""
 
 from __future__ import annotations
 
-import ast
 import functools
 import inspect
 import itertools
@@ -336,47 +335,3 @@ def wrapper_of(grid: Any) -> str | None:
     """Return the app's function through which the messages of `grid` pass, if there is one."""
     codes = (getattr(getattr(grid, name, None), "__code__", None) for name in GRID_METHODS)
     return next((place_of(code) for code in codes if inspect.iscode(code) and is_app_code(code.co_filename)), None)
-
-
-@functools.cache
-def uses_messages(file: str, line: int) -> bool:
-    """Return whether the app's function that calls a `configure_*` method at `line` may read messages or replies.
-
-    It does not if it only passes the messages to `send_and_receive()`, and the replies to an `aggregate_*` method.
-    """
-    try:
-        nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
-    except SyntaxError:
-        return True
-    functions = [
-        node for node in nodes if isinstance(node, ast.FunctionDef) and node.lineno <= line <= (node.end_lineno or 0)
-    ]
-    if not functions:
-        return True
-    nodes = list(ast.walk(functions[-1]))
-    parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
-
-    def callee(node: ast.AST) -> str:
-        return str(getattr(node.func, "attr", getattr(node.func, "id", ""))) if isinstance(node, ast.Call) else ""
-
-    values = [node for node in nodes if callee(node) in ("configure_train", "configure_fit", "configure_evaluate")]
-    for value in values:
-        user = parents[value]
-        user = parents[user] if isinstance(user, ast.keyword) else user
-        targets = (
-            user.targets if isinstance(user, ast.Assign) else [user.target] if isinstance(user, ast.AnnAssign) else []
-        )
-        if callee(user) in ("list", "tuple", "send_and_receive"):
-            values.append(user)
-        elif len(targets) == 1 and isinstance(target := targets[0], ast.Name):
-            values += [
-                node
-                for node in nodes
-                if isinstance(node, ast.Name)
-                and node.id == target.id
-                and isinstance(node.ctx, ast.Load)
-                and node not in values
-            ]
-        elif callee(user) not in ("aggregate_train", "aggregate_fit", "aggregate_evaluate"):
-            return True
-    return not values

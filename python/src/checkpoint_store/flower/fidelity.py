@@ -34,6 +34,11 @@ READS_MESSAGES = (
     "collects misses these rounds. "
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
+ENDS_BY_MESSAGES = (
+    "{place} decides when to end by {name}, which it computes from messages or replies that are not stored, "
+    "so the training may end in another round. "
+    "Compute it in the strategy's aggregate_* method, and keep it in an attribute"
+)
 SENDS_MESSAGES = (
     "the app sends messages of its own, so the clients answer them again, from their present state. "
     "Send them in the strategy's configure_* or aggregate_* methods, and keep the result in an attribute"
@@ -130,14 +135,14 @@ class Fidelity:
         first, _, known = self.foreseen.get(cause, (server_round, 0, []))
         known = list(dict.fromkeys([*known, *examples]))[: _MAX_EXAMPLES + 1]
         if cause not in self.foreseen:
-            outcome = "the job would stop" if _loses_state(cause) else "a replay would not be faithful"
+            outcome = "the job would stop" if _is_harmful(cause) else "a replay would not be faithful"
             log.warning("After a failover, %s: %s", outcome, with_examples(cause, known))
         self.foreseen[cause] = [first, server_round, known]
 
     def begin_replay(self) -> None:
         """Report the foreseen causes."""
         for cause, (first, last, examples) in self.foreseen.items():
-            self.report(cause, range(first, last + 1), examples, is_harmful=_loses_state(cause))
+            self.report(cause, range(first, last + 1), examples, is_harmful=_is_harmful(cause))
 
     def find(self, cause: str, server_round: int, examples: Iterable[str] = (), is_harmful: bool = False) -> None:
         """Report a cause in a round that is being replayed. Further rounds are reported when the replay ends."""
@@ -182,7 +187,9 @@ class Fidelity:
             raise self.error
 
 
-def _loses_state(foreseen: str) -> bool:
+def _is_harmful(foreseen: str) -> bool:
+    if foreseen.endswith(ENDS_BY_MESSAGES.partition("{name}")[2]):
+        return True
     # Older checkpoints use this text for a method's metrics too.
     return foreseen.endswith(UNSTORABLE.partition("{name}")[2]) and "changes its result," not in foreseen
 

@@ -30,7 +30,7 @@ from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused
-from . import effects, fidelity, metrics
+from . import effects, fidelity, loops, metrics
 from .calls import Call, Fit, checksum_of, copy_of, receiver_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .empty_rounds import EmptyRounds, Errors, main_error
@@ -442,10 +442,10 @@ class Recorder:
                 manager.clients = SortedClients(manager.clients)
             place = _loop_of(fit, caller)
             fit.has_own_server |= place is not None
-        elif is_app_code(caller.f_code.co_filename) and effects.uses_messages(
-            caller.f_code.co_filename, caller.f_lineno
-        ):
+        elif is_app_code(caller.f_code.co_filename) and loops.uses_messages(caller.f_code.co_filename, caller.f_lineno):
             place = effects.place_of(caller.f_code)
+            for name in loops.stopping_variables(caller.f_code.co_filename, caller.f_lineno):
+                self._foresee(fidelity.ENDS_BY_MESSAGES.format(place=place, name=name))
         else:
             place = effects.wrapper_of(_grid_of(call))
         if place:
