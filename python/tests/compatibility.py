@@ -72,9 +72,6 @@ def try_kind(kind: str) -> str:
         files = hosts.finish(*set(hosts.nodes) - {first})
         got = hosts.outcome()
         warnings = re.findall(UNFAITHFUL, hosts.log())
-        if kind == "byte-counter":
-            assert got != expected and f"rounds 1 to {done} is not faithful: start()" in "".join(warnings), hosts.log()
-            return f"resumed after round {done}, differs with a warning"
         assert agree(kind, got, expected), f"{got}, but {expected} without a kill:\n{hosts.log()}"
         assert not differing(files, expected_files), f"these files differ: {differing(files, expected_files)}"
         assert not warnings, warnings

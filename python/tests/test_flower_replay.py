@@ -21,7 +21,7 @@ from unittest.mock import Mock, patch
 import flwr.server
 import numpy as np
 import safetensors.numpy
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
@@ -71,6 +71,24 @@ def unfaithful(text: io.StringIO) -> str:
 
 def small() -> ArrayRecord:
     return ArrayRecord([np.zeros(2)])
+
+
+def with_further_arrays(message: Message, context: Context) -> Message:
+    """A ClientApp whose replies are not recorded, because they have other arrays than the model."""
+    reply = add_one(message, context)
+    arrays = reply.content.array_records["arrays"]
+    arrays[f"further-{len(arrays)}"] = Array(np.ones(1))
+    return reply
+
+
+def count_replies(grid: Grid, _: Context) -> int:
+    averaging = FedAvg()
+    total = 0
+    for at in range(1, 7):
+        replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+        total += len(replies)
+        averaging.aggregate_train(at, replies)
+    return total
 
 
 def watch_models(grid: Grid, _: Any = None, make: Callable[[], Any] = FedAvg) -> list[tuple[int, float]]:
@@ -273,6 +291,42 @@ class FaithfulTest(ReplayTest):
         hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
         self.assertEqual((self.fail_over(app, 19, hosts[0]), self.warnings), (hosts[1].finish(app), ""))
 
+    def test_a_loop_sees_the_messages_and_replies_of_each_stored_round(self) -> None:
+        def moody(message: Message, context: Context) -> Message:
+            if (context.node_config["partition-id"], message.content["config"]["server-round"]) == (0, 2):
+                raise ValueError("no data")
+            return answer(message, context)
+
+        def seen_of(message: Message) -> tuple[Any, ...]:
+            route = message.metadata.dst_node_id if not message.metadata.reply_to_message_id else "reply"
+            if message.has_error():
+                return route, message.error.code, message.error.reason
+            content = message.content
+            numbers = [dict(record) for record in (*content.metric_records.values(), *content.config_records.values())]
+            return route, numbers, [record.count_bytes() for record in content.array_records.values()]
+
+        def app(grid: Grid, _: Context) -> list[Any]:
+            def one_step(configure: Callable[..., Any], aggregate: Callable[..., Any], at: int) -> Any:
+                messages = configure(at, arrays, ConfigRecord({"lr": 1 / (1 + len(seen))}), grid)
+                grid.push_messages(messages)
+                replies = list(grid.pull_messages())
+                seen.extend(map(seen_of, (*messages, *replies)))
+                seen.append([reply.metadata.src_node_id for reply in replies])
+                return aggregate(at, replies)
+
+            averaging = FedAvg()
+            arrays = ArrayRecord([np.ones(3)])
+            seen: list[Any] = []
+            for at in range(1, 6):
+                arrays = one_step(averaging.configure_train, averaging.aggregate_train, at)[0]
+                one_step(averaging.configure_evaluate, averaging.aggregate_evaluate, at)
+            return [*seen, arrays["0"].numpy().tolist()]
+
+        expected = Mortal(moody, 3).finish(app)
+        for kill_at in range(1, 15):
+            self.assertEqual(self.fail_over(app, kill_at, Mortal(moody, 3)), expected)
+            self.assertEqual(self.warnings, "")
+
     def test_a_wrapper_of_the_grid_keeps_its_attributes(self) -> None:
         class Budget:
             def __init__(self, grid: Grid) -> None:
@@ -292,7 +346,8 @@ class FaithfulTest(ReplayTest):
             return list(result.train_metrics_clientapp), budget.replies
 
         for kill_at in range(AFTER_ROUND_4 - 2, AFTER_ROUND_4 + 1):
-            self.assertEqual(self.fail_over(app, kill_at), ([1, 2, 3, 4, 5, 6], 24))
+            hosts = Mortal(with_further_arrays, 2)
+            self.assertEqual(self.fail_over(app, kill_at, hosts), ([1, 2, 3, 4, 5, 6], 24))
 
     def test_should_stop_cannot_change_where_the_stored_rounds_have_ended(self) -> None:
         def app(grid: Grid, _: Context) -> list[int]:
@@ -332,15 +387,24 @@ class FaithfulTest(ReplayTest):
 
 
 class WarningTest(ReplayTest):
-    def test_an_app_that_sums_the_bytes_of_its_messages_is_warned_before_and_at_the_replay(self) -> None:
-        self.fail_over(selective.byte_counter, 8, Mortal(client.app, 3, config(kind="byte-counter")))
-        self.assertRegex(
-            self.first_log.getvalue(), r"After a failover, a replay would not be faithful: start\(\) in selective.py"
-        )
+    def test_an_app_whose_replies_are_not_recorded_is_warned_before_and_at_the_replay(self) -> None:
+        self.fail_over(count_replies, 8, Mortal(with_further_arrays, 2))
+        self.assertRegex(self.first_log.getvalue(), r"After a failover, a replay would not be faithful: count_replies")
         self.assertRegex(
             self.warnings,
-            r"^rounds 1 to 4 is not faithful: start\(\) in selective.py .* keep the result in an attribute$",
+            r"^rounds 1 to 4 is not faithful: count_replies\(\) in test_flower_replay.py .* result in an attribute$",
         )
+
+    def test_an_app_that_reads_the_values_of_single_replies_is_warned(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            averaging = FedAvg()
+            for at in range(1, 7):
+                replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+                replies[0].content.array_records["arrays"].to_numpy_ndarrays()
+                averaging.aggregate_train(at, replies)
+
+        self.fail_over(app, 8)
+        self.assertIn("rounds 1 to 4 is not faithful: the app reads the arrays of single", self.warnings)
 
     def test_a_wrapper_of_the_grid(self) -> None:
         class Meter:
@@ -362,7 +426,7 @@ class WarningTest(ReplayTest):
                 )
 
         for app in (lambda grid, _: watch_models(Meter(grid)), only_for_sending):  # type: ignore[arg-type]
-            self.fail_over(app)
+            self.fail_over(app, hosts=Mortal(with_further_arrays, 2))
             self.assertRegex(
                 self.warnings, r"^rounds 1 to \d is not faithful: send_and_receive\(\) in test_flower_replay.py[^\n]*$"
             )
@@ -379,7 +443,7 @@ class WarningTest(ReplayTest):
             patch("checkpoint_store.flower.replay.monotonic", itertools.count().__next__),
             self.assertRaisesRegex(Refused, "waits for replies in round 1, .* as many replies as"),
         ):
-            self.fail_over(app, kill_at=6)
+            self.fail_over(app, 6, Mortal(with_further_arrays, 2))
 
     def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
         clean = (

@@ -56,6 +56,10 @@ def value_of(arrays: ArrayRecord) -> float:
     return float(arrays["0"].numpy()[0])
 
 
+def first_value_of(replies: list[Message]) -> float:
+    return value_of(replies[0].content.array_records["arrays"])
+
+
 def with_hook(hook: Callable[[Any], float | None], **attributes: Callable[[], Any]) -> App:
     """Return an app whose strategy has `attributes`, and adds the result of `hook` to each aggregate."""
 
@@ -268,19 +272,19 @@ class OtherCourseTest(StopTest):
         return app
 
     def test_a_loop_that_computes_the_model_from_the_replies(self) -> None:
-        app = self.loop(lambda _, arrays, replies: ArrayRecord([arrays["0"].numpy() + 1 + len(replies)]))
+        app = self.loop(lambda _, arrays, replies: ArrayRecord([arrays["0"].numpy() + first_value_of(replies)]))
         self.assert_stops(app, "computes another model from the aggregate", 8)
-        self.assert_stops(app, "changes the aggregate, and handles the single replies", 2)
+        self.assert_stops(app, "reads the arrays of single messages or replies", 2)
 
-    def test_a_loop_that_ends_by_what_it_has_counted_of_the_replies(self) -> None:
+    def test_a_loop_that_ends_by_the_values_of_single_replies(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             averaging = FedAvg()
-            total = 0
+            total = 0.0
             for at in range(1, 30):
                 replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
-                total += len(replies)
+                total += first_value_of(replies)
                 averaging.aggregate_train(at, replies)
-                if total >= 14:
+                if total >= 7:
                     break
 
         self.assert_stops(app, "decides when to end by total", 8)

@@ -34,6 +34,10 @@ READS_MESSAGES = (
     "collects misses these rounds. "
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
+READS_ARRAYS = (
+    "the app reads the arrays of single messages or replies, which are not stored, and gets the round's model instead. "
+    "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
+)
 ENDS_BY_MESSAGES = (
     "{place} decides when to end by {name}, which it computes from messages or replies that are not stored, "
     "so the training may end in another round. "
@@ -127,8 +131,9 @@ class Fidelity:
 
     @property
     def reads_messages(self) -> bool:
-        """Whether the app's own code has handled the messages or the replies of a stored round."""
-        return any(cause.endswith(READS_MESSAGES.format(place="")) for cause in self.foreseen)
+        """Whether the app's own code has handled messages or replies that a replay could not show it."""
+        is_foreseen = any(cause.endswith(READS_MESSAGES.format(place="")) for cause in self.foreseen)
+        return is_foreseen or READS_ARRAYS in self._found
 
     def foresee(self, cause: str, server_round: int, examples: Iterable[str] = ()) -> None:
         """Note a cause in a round that is being recorded."""
@@ -155,7 +160,7 @@ class Fidelity:
         for cause, rounds in self._found.items():
             if len(set(rounds)) > 1:
                 log.warning("The replay of %s is not faithful: %s", describe_rounds(rounds), cause)
-        self._found.clear()
+            rounds.clear()
 
     def report(self, cause: str, rounds: Iterable[int], examples: Iterable[str] = (), is_harmful: bool = False) -> None:
         """Warn that the replay of `rounds`, if there are any, is not faithful. See also `stop_if_harmed()`."""

@@ -3,8 +3,9 @@
 A checkpoint is written when a round has been aggregated, before any client sees the result.
 
 After a failover, the app starts again from its first line, and the stored rounds are *replayed*. The `configure_*` and
-`aggregate_*` methods are *skipped*: the former return no messages, the latter return what they did before, and the
-state that they changed is restored. The app's own loop and its evaluation run again, with each round's own model.
+`aggregate_*` methods are *skipped*: the former return no messages, unless the app looks at them, and the latter
+return what they did before. The state that they changed is restored. The app's own loop and its evaluation run again,
+with each round's own model.
 
 A *fit* is one call of a strategy's `start()`, or one run of Flower's legacy API.
 """
@@ -25,7 +26,7 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, TypeVar
 
-from flwr.app import ArrayRecord, Context
+from flwr.app import ArrayRecord, Context, Message
 from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
@@ -34,6 +35,7 @@ from . import effects, fidelity, loops, metrics
 from .calls import Call, Fit, checksum_of, copy_of, receiver_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .empty_rounds import EmptyRounds, Errors, main_error
+from .exchanges import Playback, Recording
 from .fidelity import Fidelity
 from .fidelity import log as log
 from .packing import MODEL, Files, Json
@@ -108,6 +110,10 @@ class Recorder:
         self.checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
         self._wrapper: Any = None
+        # The exchange of the last `configure_*` call, if the app looks at it: its key, and what is lost without it.
+        self._recording: tuple[Recording, Key, list[str]] | None = None
+        # The caller answers the app's messages from this.
+        self.playback = Playback()
         self._variables = effects.Variables()
         self._unrestored: dict[str, str] = {}
         self._shared = Tracker(self._warn, self._unrestored)
@@ -206,6 +212,11 @@ class Recorder:
             if caller.f_code.co_name in effects.GRID_METHODS and is_app_code(caller.f_code.co_filename):
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
+    def on_reply(self, reply: Message) -> None:
+        """Call this from the `Grid` for each reply that the app receives."""
+        if self._recording is not None and not self._in_call:
+            self._recording[0].add(reply)
+
     def on_pull(self) -> None:
         """Call this from the `Grid` when the app pulls for replies in vain, and none is on its way."""
         if self._replay is not None:
@@ -244,6 +255,7 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
+            self._end_exchange()
             call = Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
@@ -413,7 +425,7 @@ class Recorder:
             )
         self._replay.check_missing_rounds()
         self._replay.configure_train(fit, model)
-        return self._no_messages(fit, self._replay, "aggregate_train", model)
+        return self._replay_messages(fit, self._replay, "train", model, caller)
 
     def _configure_evaluate(self, fit: Fit, call: Call, caller: FrameType) -> list[Any]:
         if not fit.is_legacy:
@@ -421,16 +433,41 @@ class Recorder:
         if self._replay is None:
             return self._sample(fit, call, caller, "evaluate")
         self._replay.skip(fit, "configure_evaluate")
-        return self._no_messages(fit, self._replay, "aggregate_evaluate", call.get(1, "arrays", "parameters"))
+        return self._replay_messages(fit, self._replay, "evaluate", call.get(1, "arrays", "parameters"), caller)
 
-    def _no_messages(self, fit: Fit, replay: Replay, name: str, model: Any) -> list[Any]:
-        """Return the result of a skipped `configure_*` method, such that the app gets that of the method `name`."""
-        if not fit.is_legacy or (entry := replay.entries.get(fit.key(name))) is None:
+    def _replay_messages(self, fit: Fit, replay: Replay, phase: str, model: Any, caller: FrameType) -> list[Any]:
+        """Return the result of a skipped `configure_*` method, such that the app gets that of the aggregation."""
+        if not fit.is_legacy:
+            exchange = replay.entries.get(fit.take_key(f"exchange_{phase}"))
+            if exchange is not None and self is active:
+                on_read = functools.partial(self._on_made_up_values, fit.job_round, _endings_of(caller))
+                self.playback = Playback.of(exchange.get("result"), model, on_read)
+            return self.playback.messages
+        if (entry := replay.entries.get(fit.key(f"aggregate_{phase}"))) is None:
             return []
         if self.workflow is None or self.workflow.strategy is not fit.strategy():
-            return stand_ins(entry.get("replies"), model, trains=name == "aggregate_train")
-        replay_workflow(self.workflow, fit.round, trains=name == "aggregate_train")
+            return stand_ins(entry.get("replies"), model, trains=phase == "train")
+        replay_workflow(self.workflow, fit.round, trains=phase == "train")
         return []
+
+    def _on_made_up_values(self, job_round: int, endings: list[str]) -> None:
+        self.fidelity.find(fidelity.READS_ARRAYS, job_round)
+        # After the only stored round, no earlier one shows whether the loop computes the next model from them.
+        if self._replay is None and self.stored_round == job_round == 1:
+            self._stop(fidelity.READS_ARRAYS, job_round)
+        for cause in endings:
+            self.fidelity.find(cause, job_round, is_harmful=True)
+
+    def _end_exchange(self) -> None:
+        self.playback = Playback()
+        if self._recording is not None:
+            recording, key, causes = self._recording
+            self._recording = None
+            if (result := recording.result()) is not None:
+                self.checkpoints.add(key, result=result)
+            else:
+                for cause in causes:
+                    self._foresee(cause)
 
     def _sample(self, fit: Fit, call: Call, caller: FrameType, phase: str, **details: Any) -> list[Any]:
         """Call the strategy's `configure_*` method with `random` seeded from the round number.
@@ -444,14 +481,22 @@ class Recorder:
             fit.has_own_server |= place is not None
         elif is_app_code(caller.f_code.co_filename) and loops.uses_messages(caller.f_code.co_filename, caller.f_lineno):
             place = effects.place_of(caller.f_code)
-            for name in loops.stopping_variables(caller.f_code.co_filename, caller.f_lineno):
-                self._foresee(fidelity.ENDS_BY_MESSAGES.format(place=place, name=name))
         else:
             place = effects.wrapper_of(_grid_of(call))
-        if place:
-            self._foresee(fidelity.READS_MESSAGES.format(place=place))
         with _seeded(repr((self._sampling_seed, self._round, phase))):
-            return list(self._record(fit, f"configure_{phase}", call, **details) or ())
+            messages = list(self._record(fit, f"configure_{phase}", call, **details) or ())
+        if not place:
+            return messages
+
+        causes = [fidelity.READS_MESSAGES.format(place=place), *_endings_of(caller)]
+        model = call.get(1, "arrays", "parameters")
+        # Only the runtime's own Grid can answer messages in a replay.
+        if self is active and isinstance(model, ArrayRecord):
+            self._recording = Recording(messages, model), fit.take_key(f"exchange_{phase}"), causes
+        else:
+            for cause in causes:
+                self._foresee(cause)
+        return messages
 
     def _aggregate_train(self, fit: Fit, call: Call) -> Any:
         if (replay := self._replay) is not None:
@@ -836,6 +881,13 @@ def save(server_round: int, value: Any) -> None:
 def _grid_of(call: Call) -> Any:
     """Return the grid that a `configure_*` method gets, if it takes one."""
     return call.get(3, "grid") if len(call.args) + len(call.kwargs) > 3 else None
+
+
+def _endings_of(caller: FrameType) -> list[str]:
+    """Return a cause for each variable by which single replies can end the loop that calls a strategy."""
+    code = caller.f_code
+    names = loops.stopping_variables(code.co_filename, caller.f_lineno) if is_app_code(code.co_filename) else []
+    return [fidelity.ENDS_BY_MESSAGES.format(place=effects.place_of(code), name=name) for name in names]
 
 
 def _loop_of(fit: Fit, caller: FrameType) -> str | None:

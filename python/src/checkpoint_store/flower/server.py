@@ -75,6 +75,8 @@ class Server(Grid):
         self._changed = threading.Condition()
         self._sending = threading.Lock()
         self._pending: dict[str, _Pending] = {}
+        # The recorded replies that the app has not pulled yet, by the id of their message.
+        self._replayed: dict[str, Message] = {}
         self._ids = itertools.count(1)
         self._last_sources: dict[str, Any] = {}
         # The daemon's answer to the last `save`, `load` or `list_rounds`.
@@ -203,6 +205,9 @@ class Server(Grid):
         batches: list[tuple[Packer, list[Json]]] = []
         content = packed = None
         for message in messages:
+            if (recorded := self._recorder.playback.take_reply(message)) is not None:
+                ids.append(self._answer_from_record(message, recorded))
+                continue
             if message.content is not content or not batches:
                 content = message.content
                 packer = Packer()
@@ -229,11 +234,13 @@ class Server(Grid):
         """Return the replies that have come: to these messages, or else to all. Older flwr has only `message_ids`."""
         if reply_to_message_ids is not None and message_ids is not None:
             raise ValueError("pull_messages() takes either reply_to_message_ids or message_ids")
-        ids = message_ids if reply_to_message_ids is None else reply_to_message_ids
+        wanted = message_ids if reply_to_message_ids is None else reply_to_message_ids
 
         with self._changed:
             now = time.monotonic()
-            known = {key: self._pending[key] for key in (self._pending if ids is None else ids) if key in self._pending}
+            ids = [*self._pending, *self._replayed] if wanted is None else list(wanted)
+            replayed = [self._replayed.pop(key) for key in ids if key in self._replayed]
+            known = {key: self._pending[key] for key in ids if key in self._pending}
             due = {
                 key: self._pending.pop(key)
                 for key, pending in known.items()
@@ -246,7 +253,9 @@ class Server(Grid):
         replies = [self._reply(key, due[key]) for key in sorted(due, key=lambda key: due[key].node_id)]
         if self._undeliverable is not None:
             raise self._undeliverable
-        return replies
+        for reply in replies:
+            self._recorder.on_reply(reply)
+        return sorted(replayed, key=lambda reply: reply.metadata.src_node_id) + replies
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         ids = self.push_messages(messages)
@@ -360,6 +369,17 @@ class Server(Grid):
             self._undeliverable = Undeliverable(f"the message to {name_of(node_id)} cannot be sent: {problem}")
             raise self._undeliverable
         return {"id": key, "node": daemon_id(node_id), "trains": trains, "header": text}
+
+    def _answer_from_record(self, message: Message, body: RecordDict | Error) -> str:
+        """Return the id of `message`, which is not sent."""
+        key = str(next(self._ids))
+        compat.set_message_id(message, key)
+        sent = message.metadata
+        route = sent.dst_node_id, compat.SERVER_NODE_ID
+        self._replayed[key] = compat.make_message(
+            body, self._run.run_id, route, (f"{key}-reply", key), sent.message_type, sent.group_id, sent.ttl
+        )
+        return key
 
     def _cancel(self, late: dict[str, _Pending]) -> None:
         if late:

@@ -96,7 +96,7 @@ def best_model_files(grid: Grid, context: Context) -> Outcome:
 
 
 def byte_counter(grid: Grid, context: Context) -> Outcome:
-    """A replay has no messages, so it cannot be faithful to this app."""
+    """A custom `start()` that sums the bytes of the replies."""
 
     class Counts(FedAvg):
         def start(self, grid: Grid, arrays: Any) -> Any:  # type: ignore[override]

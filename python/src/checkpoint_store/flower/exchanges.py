@@ -1,0 +1,114 @@
+"""Records the messages of one `configure_*` call and their replies, for an app whose own code looks at them.
+
+A replay then shows the app the same nodes, metrics, configs, errors and sizes. Only the values of the arrays are not
+stored: those of the round's model stand in for them.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from flwr.app import Array, ArrayRecord, Error, Message, RecordDict
+
+from .calls import copy_of
+from .state import is_small
+
+# The node and the type of a message.
+_Route = tuple[int, str]
+
+
+class Recording:
+    """The `messages` that a strategy has made of `model`, and the replies that the app has received so far."""
+
+    def __init__(self, messages: list[Message], model: ArrayRecord) -> None:
+        self._layout = _layout_of(model)
+        self._routes = Counter(map(_route_of, messages))
+        self._messages = [
+            [*_route_of(message), message.metadata.group_id, message.metadata.ttl, self._describe(message, model)]
+            for message in messages
+        ]
+        self._replies: list[list[Any]] = []
+
+    def add(self, reply: Message) -> None:
+        """Record `reply`, if it may answer one of the messages."""
+        if (route := (reply.metadata.src_node_id, reply.metadata.message_type)) in self._routes:
+            self._replies.append([*route, self._describe(reply)])
+
+    def result(self) -> list[Any] | None:
+        """Return what `Playback` needs, or None unless each message has one reply, and all can be stored."""
+        is_answered = Counter((node, kind) for node, kind, _ in self._replies) == self._routes
+        is_storable = all(body is not None for *_, body in (*self._messages, *self._replies))
+        return [self._messages, self._replies] if is_answered and is_storable else None
+
+    def _describe(self, message: Message, model: ArrayRecord | None = None) -> Any:
+        """Each record of arrays becomes a flag, which says whether it is the `model` itself."""
+        if message.has_error():
+            return [message.error.code, message.error.reason]
+        if any(_layout_of(record) != self._layout for record in message.content.array_records.values()):
+            return None
+        body = {
+            name: record is model if isinstance(record, ArrayRecord) else record
+            for name, record in message.content.items()
+        }
+        return copy.deepcopy(body) if is_small(body) else None
+
+
+@dataclass
+class Playback:
+    """The `messages` of a recording, and its replies."""
+
+    messages: list[Message] = field(default_factory=list)
+    _replies: dict[_Route, list[RecordDict | Error]] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, recorded: list[Any], model: ArrayRecord, on_read: Callable[[], None]) -> Playback:
+        """`recorded` comes from `Recording.result()`. `on_read` is called if the app reads values that stand in."""
+
+        def record_of(stored: Any) -> Any:
+            if not isinstance(stored, bool):
+                return stored
+            if stored:
+                return copy_of(model)
+            # The constructor would make new arrays of these.
+            record = ArrayRecord()
+            record.update({name: _watched(array, on_read) for name, array in model.items()})
+            return record
+
+        def content_of(body: dict[str, Any]) -> RecordDict:
+            return RecordDict({name: record_of(stored) for name, stored in body.items()})
+
+        playback = cls()
+        messages, replies = recorded
+        for node, kind, group_id, ttl_s, body in messages:
+            playback.messages.append(Message(content_of(body), node, kind, ttl=ttl_s, group_id=group_id))
+        for node, kind, body in replies:
+            reply = Error(*body) if isinstance(body, list) else content_of(body)
+            playback._replies.setdefault((node, kind), []).append(reply)
+        return playback
+
+    def take_reply(self, message: Message) -> RecordDict | Error | None:
+        """Return the recorded reply to `message`, once."""
+        replies = self._replies.get(_route_of(message))
+        return replies.pop(0) if replies else None
+
+
+def _route_of(message: Message) -> _Route:
+    return message.metadata.dst_node_id, message.metadata.message_type
+
+
+def _layout_of(record: ArrayRecord) -> list[tuple[str, str, tuple[int, ...], str]]:
+    return [(name, array.dtype, tuple(array.shape), array.stype) for name, array in record.items()]
+
+
+def _watched(array: Array, on_read: Callable[[], None]) -> Array:
+    def numpy() -> Any:
+        on_read()
+        return array.numpy()
+
+    watched = copy.copy(array)
+    vars(watched)["numpy"] = numpy
+    return watched
