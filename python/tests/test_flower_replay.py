@@ -73,11 +73,10 @@ def small() -> ArrayRecord:
     return ArrayRecord([np.zeros(2)])
 
 
-def with_further_arrays(message: Message, context: Context) -> Message:
-    """A ClientApp whose replies are not recorded, because they have other arrays than the model."""
+def with_long_config(message: Message, context: Context) -> Message:
+    """A ClientApp whose replies are too large to be recorded."""
     reply = add_one(message, context)
-    arrays = reply.content.array_records["arrays"]
-    arrays[f"further-{len(arrays)}"] = Array(np.ones(1))
+    reply.content["notes"] = ConfigRecord({"text": "x" * 100_000})
     return reply
 
 
@@ -295,7 +294,10 @@ class FaithfulTest(ReplayTest):
         def moody(message: Message, context: Context) -> Message:
             if (context.node_config["partition-id"], message.content["config"]["server-round"]) == (0, 2):
                 raise ValueError("no data")
-            return answer(message, context)
+            reply = answer(message, context)
+            if arrays := reply.content.array_records.get("arrays"):
+                arrays[f"further-{len(arrays)}"] = Array(np.ones(len(arrays), np.float32))
+            return reply
 
         def seen_of(message: Message) -> tuple[Any, ...]:
             route = message.metadata.dst_node_id if not message.metadata.reply_to_message_id else "reply"
@@ -308,7 +310,7 @@ class FaithfulTest(ReplayTest):
         def app(grid: Grid, _: Context) -> list[Any]:
             def one_step(configure: Callable[..., Any], aggregate: Callable[..., Any], at: int) -> Any:
                 messages = configure(at, arrays, ConfigRecord({"lr": 1 / (1 + len(seen))}), grid)
-                grid.push_messages(messages)
+                grid.push_messages(messages[at % 2 :])
                 replies = list(grid.pull_messages())
                 seen.extend(map(seen_of, (*messages, *replies)))
                 seen.append([reply.metadata.src_node_id for reply in replies])
@@ -326,6 +328,18 @@ class FaithfulTest(ReplayTest):
         for kill_at in range(1, 15):
             self.assertEqual(self.fail_over(app, kill_at, Mortal(moody, 3)), expected)
             self.assertEqual(self.warnings, "")
+
+    def test_two_strategies_may_send_their_messages_in_the_order_of_their_configuration(self) -> None:
+        def app(grid: Grid, _: Context) -> list[float]:
+            strategies = [FedAvg(), FedAvg()]
+            models = [small(), small()]
+            for at in range(1, 6):
+                sent = [one.configure_train(at, models[n], ConfigRecord(), grid) for n, one in enumerate(strategies)]
+                for n, one in enumerate(strategies):
+                    models[n] = one.aggregate_train(at, grid.send_and_receive(sent[n]))[0]
+            return [float(model["0"].numpy()[0]) for model in models]
+
+        self.assertEqual(self.fail_over(app, 9), [5, 5])
 
     def test_a_wrapper_of_the_grid_keeps_its_attributes(self) -> None:
         class Budget:
@@ -346,7 +360,7 @@ class FaithfulTest(ReplayTest):
             return list(result.train_metrics_clientapp), budget.replies
 
         for kill_at in range(AFTER_ROUND_4 - 2, AFTER_ROUND_4 + 1):
-            hosts = Mortal(with_further_arrays, 2)
+            hosts = Mortal(with_long_config, 2)
             self.assertEqual(self.fail_over(app, kill_at, hosts), ([1, 2, 3, 4, 5, 6], 24))
 
     def test_should_stop_cannot_change_where_the_stored_rounds_have_ended(self) -> None:
@@ -388,22 +402,26 @@ class FaithfulTest(ReplayTest):
 
 class WarningTest(ReplayTest):
     def test_an_app_whose_replies_are_not_recorded_is_warned_before_and_at_the_replay(self) -> None:
-        self.fail_over(count_replies, 8, Mortal(with_further_arrays, 2))
+        self.fail_over(count_replies, 8, Mortal(with_long_config, 2))
         self.assertRegex(self.first_log.getvalue(), r"After a failover, a replay would not be faithful: count_replies")
         self.assertRegex(
             self.warnings,
             r"^rounds 1 to 4 is not faithful: count_replies\(\) in test_flower_replay.py .* result in an attribute$",
         )
 
-    def test_an_app_that_reads_the_values_of_single_replies_is_warned(self) -> None:
-        def app(grid: Grid, _: Context) -> None:
-            averaging = FedAvg()
-            for at in range(1, 7):
-                replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
-                replies[0].content.array_records["arrays"].to_numpy_ndarrays()
-                averaging.aggregate_train(at, replies)
+    def test_a_wrapper_that_reads_the_values_of_single_replies_is_warned(self) -> None:
+        class Reads:
+            def __init__(self, grid: Grid) -> None:
+                self.grid = grid
+                self.get_node_ids = grid.get_node_ids
+                self.push_messages = grid.push_messages
 
-        self.fail_over(app, 8)
+            def pull_messages(self, ids: Iterable[str]) -> list[Message]:
+                replies = list(self.grid.pull_messages(ids))
+                replies[0].content.array_records["arrays"].to_numpy_ndarrays()
+                return replies
+
+        self.fail_over(lambda grid, _: watch_models(Reads(grid)))  # type: ignore[arg-type]
         self.assertIn("rounds 1 to 4 is not faithful: the app reads the arrays of single", self.warnings)
 
     def test_a_wrapper_of_the_grid(self) -> None:
@@ -426,7 +444,7 @@ class WarningTest(ReplayTest):
                 )
 
         for app in (lambda grid, _: watch_models(Meter(grid)), only_for_sending):  # type: ignore[arg-type]
-            self.fail_over(app, hosts=Mortal(with_further_arrays, 2))
+            self.fail_over(app, hosts=Mortal(with_long_config, 2))
             self.assertRegex(
                 self.warnings, r"^rounds 1 to \d is not faithful: send_and_receive\(\) in test_flower_replay.py[^\n]*$"
             )
@@ -443,7 +461,7 @@ class WarningTest(ReplayTest):
             patch("checkpoint_store.flower.replay.monotonic", itertools.count().__next__),
             self.assertRaisesRegex(Refused, "waits for replies in round 1, .* as many replies as"),
         ):
-            self.fail_over(app, 6, Mortal(with_further_arrays, 2))
+            self.fail_over(app, 6, Mortal(with_long_config, 2))
 
     def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
         clean = (

@@ -30,7 +30,7 @@ from flower_hosts import Hosts, client, config, files_in, selective, server
 from launcher import wait_until
 from test_flower import Killed, Mortal
 from test_flower_memory import add_one
-from test_flower_replay import AFTER_ROUND_4, ROUND_BYTES, App, ReplayTest, logged, new_host, small
+from test_flower_replay import AFTER_ROUND_4, ROUND_BYTES, App, ReplayTest, logged, new_host, small, with_long_config
 
 STOPS_APP = Path(__file__).with_name("stops_app").absolute()
 # Stands in for libraries that the gate does not install. compatibility.py has the real scikit-learn.
@@ -101,9 +101,11 @@ class Best:
 
 
 class StopTest(ReplayTest):
-    def assert_stops(self, app: App, reason: str, kill_at: int = AFTER_ROUND_4, **settings: Any) -> None:
+    def assert_stops(
+        self, app: App, reason: str, kill_at: int = AFTER_ROUND_4, client_app: Any = add_one, **settings: Any
+    ) -> None:
         """Check that `app` stores nothing after a failover, until the causes are accepted."""
-        hosts = Mortal(add_one, 2, kill_at=[kill_at])
+        hosts = Mortal(client_app, 2, kill_at=[kill_at])
         hosts.settings = hosts.settings | settings
         with new_host():
             self.assertRaises(Killed, hosts.run, app)
@@ -272,22 +274,27 @@ class OtherCourseTest(StopTest):
         return app
 
     def test_a_loop_that_computes_the_model_from_the_replies(self) -> None:
-        app = self.loop(lambda _, arrays, replies: ArrayRecord([arrays["0"].numpy() + first_value_of(replies)]))
-        self.assert_stops(app, "computes another model from the aggregate", 8)
-        self.assert_stops(app, "reads the arrays of single messages or replies", 2)
+        app = self.loop(lambda _, arrays, replies: ArrayRecord([arrays["0"].numpy() + 1 + len(replies)]))
+        self.assert_stops(app, "computes another model from the aggregate", 8, with_long_config)
+        self.assert_stops(app, "changes the aggregate, and handles the single replies", 2, with_long_config)
 
-    def test_a_loop_that_ends_by_the_values_of_single_replies(self) -> None:
+    def test_a_loop_that_reads_the_values_of_single_replies(self) -> None:
+        app = self.loop(lambda _, arrays, replies: (first_value_of(replies), arrays)[1])
+        for kill_at in (2, 8):
+            self.assert_stops(app, "reads the arrays of single messages or replies", kill_at)
+
+    def test_a_loop_that_ends_by_replies_that_are_not_recorded(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             averaging = FedAvg()
-            total = 0.0
+            total = 0
             for at in range(1, 30):
                 replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
-                total += first_value_of(replies)
+                total += len(replies)
                 averaging.aggregate_train(at, replies)
-                if total >= 7:
+                if total >= 14:
                     break
 
-        self.assert_stops(app, "decides when to end by total", 8)
+        self.assert_stops(app, "decides when to end by total", 8, with_long_config)
 
     def test_a_loop_that_sends_training_messages_of_its_own(self) -> None:
         def step(grid: Grid, arrays: ArrayRecord, _: Any) -> ArrayRecord:

@@ -35,7 +35,7 @@ READS_MESSAGES = (
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
 READS_ARRAYS = (
-    "the app reads the arrays of single messages or replies, which are not stored, and gets the round's model instead. "
+    "the app reads the arrays of single messages or replies, which are not stored, and gets zeros instead. "
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
 ENDS_BY_MESSAGES = (
@@ -132,8 +132,7 @@ class Fidelity:
     @property
     def reads_messages(self) -> bool:
         """Whether the app's own code has handled messages or replies that a replay could not show it."""
-        is_foreseen = any(cause.endswith(READS_MESSAGES.format(place="")) for cause in self.foreseen)
-        return is_foreseen or READS_ARRAYS in self._found
+        return any(cause.endswith(READS_MESSAGES.format(place="")) for cause in self.foreseen)
 
     def foresee(self, cause: str, server_round: int, examples: Iterable[str] = ()) -> None:
         """Note a cause in a round that is being recorded."""
@@ -160,7 +159,7 @@ class Fidelity:
         for cause, rounds in self._found.items():
             if len(set(rounds)) > 1:
                 log.warning("The replay of %s is not faithful: %s", describe_rounds(rounds), cause)
-            rounds.clear()
+        self._found.clear()
 
     def report(self, cause: str, rounds: Iterable[int], examples: Iterable[str] = (), is_harmful: bool = False) -> None:
         """Warn that the replay of `rounds`, if there are any, is not faithful. See also `stop_if_harmed()`."""

@@ -205,7 +205,7 @@ class Recorder:
             self.fidelity.find(cause, self._round, is_harmful=trains)
             if trains:
                 self.fidelity.stop_if_harmed()
-        elif self._replay is None and self._round and not self._in_call:
+        elif self._replay is None and self._round and not self._in_call and self._recording is None:
             caller = sys._getframe(1)
             while caller.f_back and caller.f_globals.get("__package__") == __package__:
                 caller = caller.f_back
@@ -255,7 +255,7 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
-            self._end_exchange()
+            self._end_exchange(strategy)
             call = Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
@@ -440,7 +440,7 @@ class Recorder:
         if not fit.is_legacy:
             exchange = replay.entries.get(fit.take_key(f"exchange_{phase}"))
             if exchange is not None and self is active:
-                on_read = functools.partial(self._on_made_up_values, fit.job_round, _endings_of(caller))
+                on_read = functools.partial(self._on_made_up_values, fit.job_round, _uses_messages(caller))
                 self.playback = Playback.of(exchange.get("result"), model, on_read)
             return self.playback.messages
         if (entry := replay.entries.get(fit.key(f"aggregate_{phase}"))) is None:
@@ -450,20 +450,19 @@ class Recorder:
         replay_workflow(self.workflow, fit.round, trains=phase == "train")
         return []
 
-    def _on_made_up_values(self, job_round: int, endings: list[str]) -> None:
-        self.fidelity.find(fidelity.READS_ARRAYS, job_round)
-        # After the only stored round, no earlier one shows whether the loop computes the next model from them.
-        if self._replay is None and self.stored_round == job_round == 1:
-            self._stop(fidelity.READS_ARRAYS, job_round)
-        for cause in endings:
-            self.fidelity.find(cause, job_round, is_harmful=True)
+    def _on_made_up_values(self, job_round: int, is_in_loop: bool) -> None:
+        """A wrapper of the `Grid` gets its attributes back, but nothing restores the variables of a loop."""
+        self.fidelity.find(fidelity.READS_ARRAYS, job_round, is_harmful=is_in_loop)
+        if is_in_loop:
+            self.fidelity.stop_if_harmed()
 
-    def _end_exchange(self) -> None:
+    def _end_exchange(self, strategy: Any) -> None:
+        """Call this before the next call of a `strategy`. Another one's replies may be among the recorded ones."""
         self.playback = Playback()
         if self._recording is not None:
             recording, key, causes = self._recording
             self._recording = None
-            if (result := recording.result()) is not None:
+            if self._fits[key[0]].strategy() is strategy and (result := recording.result()) is not None:
                 self.checkpoints.add(key, result=result)
             else:
                 for cause in causes:
@@ -479,7 +478,7 @@ class Recorder:
                 manager.clients = SortedClients(manager.clients)
             place = _loop_of(fit, caller)
             fit.has_own_server |= place is not None
-        elif is_app_code(caller.f_code.co_filename) and loops.uses_messages(caller.f_code.co_filename, caller.f_lineno):
+        elif _uses_messages(caller):
             place = effects.place_of(caller.f_code)
         else:
             place = effects.wrapper_of(_grid_of(call))
@@ -881,6 +880,11 @@ def save(server_round: int, value: Any) -> None:
 def _grid_of(call: Call) -> Any:
     """Return the grid that a `configure_*` method gets, if it takes one."""
     return call.get(3, "grid") if len(call.args) + len(call.kwargs) > 3 else None
+
+
+def _uses_messages(caller: FrameType) -> bool:
+    file = caller.f_code.co_filename
+    return is_app_code(file) and loops.uses_messages(file, caller.f_lineno)
 
 
 def _endings_of(caller: FrameType) -> list[str]:

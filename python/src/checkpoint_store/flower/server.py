@@ -205,8 +205,8 @@ class Server(Grid):
         batches: list[tuple[Packer, list[Json]]] = []
         content = packed = None
         for message in messages:
-            if (recorded := self._recorder.playback.take_reply(message)) is not None:
-                ids.append(self._answer_from_record(message, recorded))
+            if self._recorder.playback.has(message):
+                ids.append(self._answer_from_record(message))
                 continue
             if message.content is not content or not batches:
                 content = message.content
@@ -279,7 +279,9 @@ class Server(Grid):
             self._await_replies(ids, deadline)
             return grid.pull_messages(ids)
 
-        patient = SimpleNamespace(push_messages=grid.push_messages, pull_messages=pull, get_node_ids=grid.get_node_ids)
+        # Without nodes, it does not wait in a replay for a reply that has never come.
+        node_ids = list if self._recorder.playback.messages else grid.get_node_ids
+        patient = SimpleNamespace(push_messages=grid.push_messages, pull_messages=pull, get_node_ids=node_ids)
         replies = poll(patient, messages, timeout)
         self._end_exchange(awaited)
         return replies
@@ -370,15 +372,16 @@ class Server(Grid):
             raise self._undeliverable
         return {"id": key, "node": daemon_id(node_id), "trains": trains, "header": text}
 
-    def _answer_from_record(self, message: Message, body: RecordDict | Error) -> str:
+    def _answer_from_record(self, message: Message) -> str:
         """Return the id of `message`, which is not sent."""
         key = str(next(self._ids))
         compat.set_message_id(message, key)
-        sent = message.metadata
-        route = sent.dst_node_id, compat.SERVER_NODE_ID
-        self._replayed[key] = compat.make_message(
-            body, self._run.run_id, route, (f"{key}-reply", key), sent.message_type, sent.group_id, sent.ttl
-        )
+        if (body := self._recorder.playback.take_reply(message)) is not None:
+            sent = message.metadata
+            route = sent.dst_node_id, compat.SERVER_NODE_ID
+            self._replayed[key] = compat.make_message(
+                body, self._run.run_id, route, (f"{key}-reply", key), sent.message_type, sent.group_id, sent.ttl
+            )
         return key
 
     def _cancel(self, late: dict[str, _Pending]) -> None:
