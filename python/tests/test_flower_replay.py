@@ -402,11 +402,12 @@ class FaithfulTest(ReplayTest):
 
 class WarningTest(ReplayTest):
     def test_an_app_whose_replies_are_not_recorded_is_warned_before_and_at_the_replay(self) -> None:
-        self.fail_over(count_replies, 8, Mortal(with_long_config, 2))
+        (hosts := Mortal(with_long_config, 2)).accepted = [fidelity.NEEDS_REPLIES]
+        self.fail_over(count_replies, 8, hosts)
         self.assertRegex(self.first_log.getvalue(), r"After a failover, a replay would not be faithful: count_replies")
         self.assertRegex(
             self.warnings,
-            r"^rounds 1 to 4 is not faithful: count_replies\(\) in test_flower_replay.py .* result in an attribute$",
+            r"^rounds 1 to 4 is not faithful: count_replies\(\) in test_flower_replay.py .* result in an attribute\n",
         )
 
     def test_a_wrapper_that_reads_the_values_of_single_replies_is_warned(self) -> None:
@@ -457,11 +458,12 @@ class WarningTest(ReplayTest):
                 pulls = (list(grid.pull_messages(ids)) for _ in range(1000))
                 averaging.aggregate_train(at, next(replies for replies in pulls if len(replies) == 2))
 
+        (hosts := Mortal(with_long_config, 2)).accepted = [fidelity.NEEDS_REPLIES]
         with (
             patch("checkpoint_store.flower.replay.monotonic", itertools.count().__next__),
             self.assertRaisesRegex(Refused, "waits for replies in round 1, .* as many replies as"),
         ):
-            self.fail_over(app, 6, Mortal(with_long_config, 2))
+            self.fail_over(app, 6, hosts)
 
     def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
         clean = (
@@ -474,29 +476,6 @@ class WarningTest(ReplayTest):
             ):
                 (file := folder / f"{at}.py").write_text(clean + use)
                 self.assertEqual(loops.uses_messages(str(file), 2), use != "pass", use)
-
-    def test_only_what_a_loop_carries_from_the_replies_to_its_end_is_a_stopping_variable(self) -> None:
-        loop = (
-            "def start(self):\n total = 0\n while {}:\n"
-            "  r = grid.send_and_receive(self.configure_train(1))\n  {}\n  a, m = self.aggregate_train(1, r)\n  {}"
-        )
-        evaluation = "self.total += len(grid.send_and_receive(self.configure_evaluate(1)))"
-        cases = [
-            ("total < 9", "", "total += len(r)", ["total"]),
-            ("True", "for one in r: total.append(one)", "mean = sum(total)\n  if mean > 1: return", ["total"]),
-            ("True", "total[0] = len(r)", "if total[0]: break", ["total"]),
-            ("budget.total < 9", "budget.total += len(r)", "", ["budget.total"]),
-            ("self.total < 9", "", "self.total += len(r)", ["self.total"]),
-            ("self.total < 9", "self.total += len(r)", "", []),
-            ("self.total < 9", "", evaluation, []),
-            ("True", "total += len(r)", "if total > 9: print(total)", []),
-            ("total < 9", "print(len(r))", "total += m['loss']", []),
-            ("True", "if any(one.has_error() for one in r): break", "", []),
-        ]
-        with new_host() as folder:
-            for at, (*parts, expected) in enumerate(cases):
-                (file := folder / f"loop-{at}.py").write_text(loop.format(*parts))
-                self.assertEqual(loops.stopping_variables(str(file), 4), expected, parts)
 
     def test_files_that_a_skipped_call_writes_are_named(self) -> None:
         def writing(write: Callable[[int, Any], Any]) -> App:

@@ -26,11 +26,22 @@ from flwr.serverapp.strategy import FedAvg
 from checkpoint_store import Refused
 from checkpoint_store.flower import RoundFailed, Unfaithful
 from checkpoint_store.flower.cleanup import JobFiles
+from checkpoint_store.flower.fidelity import NEEDS_REPLIES
 from flower_hosts import Hosts, client, config, files_in, selective, server
 from launcher import wait_until
 from test_flower import Killed, Mortal
 from test_flower_memory import add_one
-from test_flower_replay import AFTER_ROUND_4, ROUND_BYTES, App, ReplayTest, logged, new_host, small, with_long_config
+from test_flower_replay import (
+    AFTER_ROUND_4,
+    ROUND_BYTES,
+    App,
+    ReplayTest,
+    count_replies,
+    logged,
+    new_host,
+    small,
+    with_long_config,
+)
 
 STOPS_APP = Path(__file__).with_name("stops_app").absolute()
 # Stands in for libraries that the gate does not install. compatibility.py has the real scikit-learn.
@@ -102,10 +113,17 @@ class Best:
 
 class StopTest(ReplayTest):
     def assert_stops(
-        self, app: App, reason: str, kill_at: int = AFTER_ROUND_4, client_app: Any = add_one, **settings: Any
+        self,
+        app: App,
+        reason: str,
+        kill_at: int = AFTER_ROUND_4,
+        client_app: Any = add_one,
+        accepted: Iterable[str] = (),
+        **settings: Any,
     ) -> None:
         """Check that `app` stores nothing after a failover, until the causes are accepted."""
         hosts = Mortal(client_app, 2, kill_at=[kill_at])
+        hosts.accepted = list(accepted)
         hosts.settings = hosts.settings | settings
         with new_host():
             self.assertRaises(Killed, hosts.run, app)
@@ -115,7 +133,7 @@ class StopTest(ReplayTest):
                     hosts.finish(app)
                 self.assertEqual((list(hosts.checkpoints), hosts.server.is_failure_final), (stored, True))
 
-            hosts.accepted = raised.exception.causes
+            hosts.accepted += raised.exception.causes
             hosts.finish(app)
             self.assertGreater(max(hosts.checkpoints), max(stored))
 
@@ -275,26 +293,18 @@ class OtherCourseTest(StopTest):
 
     def test_a_loop_that_computes_the_model_from_the_replies(self) -> None:
         app = self.loop(lambda _, arrays, replies: ArrayRecord([arrays["0"].numpy() + 1 + len(replies)]))
-        self.assert_stops(app, "computes another model from the aggregate", 8, with_long_config)
-        self.assert_stops(app, "changes the aggregate, and handles the single replies", 2, with_long_config)
+        self.assert_stops(app, "computes another model from the aggregate", 8, with_long_config, [NEEDS_REPLIES])
+        self.assert_stops(
+            app, "changes the aggregate, and handles the single replies", 2, with_long_config, [NEEDS_REPLIES]
+        )
 
     def test_a_loop_that_reads_the_values_of_single_replies(self) -> None:
         app = self.loop(lambda _, arrays, replies: (first_value_of(replies), arrays)[1])
         for kill_at in (2, 8):
             self.assert_stops(app, "reads the arrays of single messages or replies", kill_at)
 
-    def test_a_loop_that_ends_by_replies_that_are_not_recorded(self) -> None:
-        def app(grid: Grid, _: Context) -> None:
-            averaging = FedAvg()
-            total = 0
-            for at in range(1, 30):
-                replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
-                total += len(replies)
-                averaging.aggregate_train(at, replies)
-                if total >= 14:
-                    break
-
-        self.assert_stops(app, "decides when to end by total", 8, with_long_config)
+    def test_a_loop_that_looks_at_replies_that_cannot_be_recorded(self) -> None:
+        self.assert_stops(count_replies, "looks at replies that cannot be recorded", 8, with_long_config)
 
     def test_a_loop_that_sends_training_messages_of_its_own(self) -> None:
         def step(grid: Grid, arrays: ArrayRecord, _: Any) -> ArrayRecord:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,7 +30,7 @@ class Recording:
     def __init__(self, messages: list[Message], model: ArrayRecord) -> None:
         # The number of each layout. The model's is the first, and is not stored.
         self._layouts = {_layout_of(model): 0}
-        self._routes = Counter(map(_route_of, messages))
+        self._routes = set(map(_route_of, messages))
         self._messages = [
             [*_route_of(message), message.metadata.group_id, message.metadata.ttl, self._describe(message, model)]
             for message in messages
@@ -44,10 +43,9 @@ class Recording:
             self._replies.append([*route, self._describe(reply)])
 
     def result(self) -> list[Any] | None:
-        """Return what `Playback` needs, or None if the replies cannot be stored or told apart."""
-        is_clear = Counter((node, kind) for node, kind, _ in self._replies) <= self._routes
+        """Return what `Playback` needs, or None if a message or a reply cannot be stored."""
         is_storable = all(body is not None for *_, body in (*self._messages, *self._replies))
-        return [self._messages, self._replies, list(self._layouts)[1:]] if is_clear and is_storable else None
+        return [self._messages, self._replies, list(self._layouts)[1:]] if is_storable else None
 
     def _describe(self, message: Message, model: ArrayRecord | None = None) -> Any:
         """A record of arrays becomes the number of its layout, or None if it is the `model` itself."""

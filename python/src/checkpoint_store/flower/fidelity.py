@@ -38,10 +38,9 @@ READS_ARRAYS = (
     "the app reads the arrays of single messages or replies, which are not stored, and gets zeros instead. "
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
-ENDS_BY_MESSAGES = (
-    "{place} decides when to end by {name}, which it computes from messages or replies that are not stored, "
-    "so the training may end in another round. "
-    "Compute it in the strategy's aggregate_* method, and keep it in an attribute"
+NEEDS_REPLIES = (
+    "the app's loop looks at replies that cannot be recorded, so it may take another course. "
+    "Use them only in the strategy's aggregate_* methods, or checkpoint the loop with restore() and save()"
 )
 SENDS_MESSAGES = (
     "the app sends messages of its own, so the clients answer them again, from their present state. "
@@ -192,7 +191,7 @@ class Fidelity:
 
 
 def _is_harmful(foreseen: str) -> bool:
-    if foreseen.endswith(ENDS_BY_MESSAGES.partition("{name}")[2]):
+    if foreseen == NEEDS_REPLIES:
         return True
     # Older checkpoints use this text for a method's metrics too.
     return foreseen.endswith(UNSTORABLE.partition("{name}")[2]) and "changes its result," not in foreseen

@@ -462,7 +462,10 @@ class Recorder:
         if self._recording is not None:
             recording, key, causes = self._recording
             self._recording = None
-            if self._fits[key[0]].strategy() is strategy and (result := recording.result()) is not None:
+            if self._fits[key[0]].strategy() is not strategy:
+                # Such a loop keeps its messages for a while, which need not mean that it looks at them.
+                self._foresee(causes[0])
+            elif (result := recording.result()) is not None:
                 self.checkpoints.add(key, result=result)
             else:
                 for cause in causes:
@@ -487,7 +490,9 @@ class Recorder:
         if not place:
             return messages
 
-        causes = [fidelity.READS_MESSAGES.format(place=place), *_endings_of(caller)]
+        causes = [fidelity.READS_MESSAGES.format(place=place)]
+        if not fit.is_legacy and _uses_messages(caller):
+            causes.append(fidelity.NEEDS_REPLIES)
         model = call.get(1, "arrays", "parameters")
         # Only the runtime's own Grid can answer messages in a replay.
         if self is active and isinstance(model, ArrayRecord):
@@ -885,13 +890,6 @@ def _grid_of(call: Call) -> Any:
 def _uses_messages(caller: FrameType) -> bool:
     file = caller.f_code.co_filename
     return is_app_code(file) and loops.uses_messages(file, caller.f_lineno)
-
-
-def _endings_of(caller: FrameType) -> list[str]:
-    """Return a cause for each variable by which single replies can end the loop that calls a strategy."""
-    code = caller.f_code
-    names = loops.stopping_variables(code.co_filename, caller.f_lineno) if is_app_code(code.co_filename) else []
-    return [fidelity.ENDS_BY_MESSAGES.format(place=effects.place_of(code), name=name) for name in names]
 
 
 def _loop_of(fit: Fit, caller: FrameType) -> str | None:
