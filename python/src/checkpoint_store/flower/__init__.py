@@ -13,7 +13,7 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
     bundle     what `flwr build` packs of an app                       requirements  checks its dependencies
 
 The recorder uses `calls` (the app's fits and calls), `checkpoints` (their files, and the kept rounds), `effects` (what
-skipped calls do), `loops` (what the app's loop does with messages), `exchanges` (the messages that it sees again),
+skipped calls do), `loops` (whether its loop looks at messages), `exchanges` (the messages that it sees again),
 `replay` (answers for stored rounds), `replies` (stand-ins for clients), `rebuilt` (what needs every round), `fidelity`
 (warnings and stops) and `empty_rounds` (rounds without a result).
 The server uses `attendance` (who has answered) and `forms` (how replies differ).

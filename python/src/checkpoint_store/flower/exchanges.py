@@ -72,7 +72,6 @@ class Playback:
     @classmethod
     def of(cls, recorded: list[Any], model: ArrayRecord, on_read: Callable[[], None]) -> Playback:
         """`recorded` comes from `Recording.result()`. `on_read` is called if the app reads values that stand in."""
-
         messages, replies, other_layouts = recorded
         layouts = [_layout_of(model), *other_layouts]
 

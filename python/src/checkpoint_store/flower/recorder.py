@@ -255,7 +255,7 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
-            self._end_exchange(strategy)
+            self._end_step(strategy)
             call = Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
@@ -442,7 +442,7 @@ class Recorder:
             if exchange is not None and self is active:
                 on_read = functools.partial(self._on_made_up_values, fit.job_round, _uses_messages(caller))
                 self.playback = Playback.of(exchange.get("result"), model, on_read)
-            return self.playback.messages
+            return list(self.playback.messages)
         if (entry := replay.entries.get(fit.key(f"aggregate_{phase}"))) is None:
             return []
         if self.workflow is None or self.workflow.strategy is not fit.strategy():
@@ -456,7 +456,7 @@ class Recorder:
         if is_in_loop:
             self.fidelity.stop_if_harmed()
 
-    def _end_exchange(self, strategy: Any) -> None:
+    def _end_step(self, strategy: Any) -> None:
         """Call this before the next call of a `strategy`. Another one's replies may be among the recorded ones."""
         self.playback = Playback()
         if self._recording is not None:
@@ -628,7 +628,7 @@ class Recorder:
         return fit.tracker
 
     def _track_wrapper(self, grid: Any) -> None:
-        """Store the attributes of the app's own wrapper of the `Grid`, because a replay passes it no messages."""
+        """Store the attributes of the app's own wrapper of the `Grid`, because a replay may not rebuild them."""
         if grid is not self._wrapper and is_app_object(grid):
             self._wrapper = grid
             strategies = [name for name, value in vars(grid).items() if isinstance(value, STRATEGIES)]
