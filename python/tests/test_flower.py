@@ -30,7 +30,7 @@ from flwr.supercore.privacy_accounting.rdp_accountant import RdpAccountant
 from safetensors.numpy import load
 
 from checkpoint_store import LeaseLost, NoDaemon, Refused
-from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, fidelity, main, replicated, state
+from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, main, replicated, state
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.client import Client
 from checkpoint_store.flower.loopback import Loopback
@@ -256,6 +256,11 @@ class Momentum:
 
 
 class FlowerTest(unittest.TestCase):
+    def assert_resumes_anywhere(self, app: Callable[[Grid, Context], Any]) -> None:
+        expected = (hosts := Mortal(answer)).finish(app)
+        for kill_at in range(1, hosts.requests):
+            self.assertEqual(Mortal(answer, kill_at=[kill_at]).finish(app), expected, f"killed at {kill_at}")
+
     def setUp(self) -> None:
         super().setUp()
         logging.getLogger("flwr").setLevel(logging.CRITICAL)
@@ -379,12 +384,6 @@ class RuntimeTest(FlowerTest):
         self.assertEqual(keeper.order, collections.OrderedDict((at, Best(at, Path("best"))) for at in (1, 2, 3)))
         self.assertRegex(logs.output[0], "Keeper.steps, if any, will not survive a failover: it contains a count")
 
-    def assert_resumes_anywhere(self, app: Callable[[Grid, Context], Any], *accepted: str) -> None:
-        expected = (hosts := Mortal(answer)).finish(app)
-        for kill_at in range(1, hosts.requests):
-            (killed := Mortal(answer, kill_at=[kill_at])).accepted = list(accepted)
-            self.assertEqual(killed.finish(app), expected, f"killed at {kill_at}")
-
     def test_replaced_objects_shared_arrays_and_deleted_keys_are_restored(self) -> None:
         class Intricate(FedAvg):
             def __init__(self) -> None:
@@ -441,8 +440,7 @@ class RuntimeTest(FlowerTest):
                     models[at] = (models[at] + average["0"].numpy()) / 2
             return np.array(models).tolist()
 
-        # After the first round, no replay can check how this loop computes its models.
-        self.assert_resumes_anywhere(app, fidelity.MODEL_FROM_REPLIES)
+        self.assert_resumes_anywhere(app)
 
     def test_the_legacy_api_samples_the_same_clients_in_any_connection_order(self) -> None:
         def sample(order: Iterable[int]) -> list[str]:

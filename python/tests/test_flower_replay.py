@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import itertools
 import json
@@ -18,10 +19,12 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
+import flwr.client
 import flwr.server
 import numpy as np
 import safetensors.numpy
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
@@ -67,6 +70,10 @@ def logged() -> Iterator[io.StringIO]:
 
 def unfaithful(text: io.StringIO) -> str:
     return "\n".join(re.findall("The replay of (.*)", text.getvalue()))
+
+
+def unrecorded(function: str, file: str = "test_flower_replay.py") -> str:
+    return fidelity.READS_MESSAGES.format(place=f"{function}() in {file}")
 
 
 def small() -> ArrayRecord:
@@ -257,8 +264,39 @@ class FaithfulTest(ReplayTest):
         hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
         self.assertEqual(self.fail_over(app, 19, hosts[0]), hosts[1].finish(app))
         self.assertRegex(
-            self.warnings, r"^rounds 1 to 3 is not faithful: fit_round\(\) in test_flower_replay.py handles[^\n]*$"
+            self.warnings, r"^rounds 1 to 3 is not faithful: fit_round\(\) in test_flower_replay.py does not[^\n]*$"
         )
+
+    def test_a_legacy_server_of_the_app_gets_each_rounds_sizes_and_failures(self) -> None:
+        class Growing(flwr.client.NumPyClient):
+            def __init__(self, node: int) -> None:
+                self.node = node
+
+            def fit(self, parameters: Any, config: Any) -> Any:
+                if (self.node, len(parameters[0])) == (0, 2):
+                    raise ValueError("no data")
+                return [np.ones(len(parameters[0]) + 1)], 1, {}
+
+        def app(grid: Grid, context: Context) -> list[tuple[int, int]]:
+            class Counts(flwr.server.Server):
+                def fit_round(self, server_round: int, timeout: Any) -> Any:
+                    result: Any = super().fit_round(server_round, timeout)
+                    results, failures = result[2]
+                    seen.append(
+                        (sum(len(data) for _, one in results for data in one.parameters.tensors), len(failures))
+                    )
+                    return result
+
+            seen: list[tuple[int, int]] = []
+            initial = ndarrays_to_parameters([np.ones(1)])
+            strategy = flwr.server.strategy.FedAvg(fraction_evaluate=0, initial_parameters=initial)
+            own = Counts(client_manager=flwr.server.SimpleClientManager(), strategy=strategy)
+            components = flwr.server.ServerAppComponents(server=own, config=flwr.server.ServerConfig(4))
+            ServerApp(server_fn=lambda _: components)(grid, context)
+            return seen
+
+        growing = ClientApp(client_fn=lambda context: Growing(context.node_config["partition-id"]).to_client())
+        self.assertEqual(self.fail_over(app, 9, Mortal(growing, 2)), [(288, 0), (152, 1), (320, 0), (336, 0)])
 
     def test_a_seeded_generator_continues_if_the_replay_has_repeated_its_draws(self) -> None:
         def app(grid: Grid, _: Context) -> list[float]:
@@ -329,17 +367,122 @@ class FaithfulTest(ReplayTest):
             self.assertEqual(self.fail_over(app, kill_at, Mortal(moody, 3)), expected)
             self.assertEqual(self.warnings, "")
 
-    def test_two_strategies_may_send_their_messages_in_the_order_of_their_configuration(self) -> None:
-        def app(grid: Grid, _: Context) -> list[float]:
+    def test_a_loop_sees_the_replies_of_two_strategies_whose_steps_overlap(self) -> None:
+        def app(grid: Grid, _: Context, order: tuple[int, int], sends_first: bool) -> list[Any]:
             strategies = [FedAvg(), FedAvg()]
-            models = [small(), small()]
-            for at in range(1, 6):
-                sent = [one.configure_train(at, models[n], ConfigRecord(), grid) for n, one in enumerate(strategies)]
-                for n, one in enumerate(strategies):
-                    models[n] = one.aggregate_train(at, grid.send_and_receive(sent[n]))[0]
-            return [float(model["0"].numpy()[0]) for model in models]
+            models = [small(), ArrayRecord([np.ones(2)])]
+            losses: list[Any] = []
+            for at in range(1, 4):
+                made = [one.configure_train(at, models[n], ConfigRecord(), grid) for n, one in enumerate(strategies)]
+                ids = [grid.push_messages(messages) for messages in made if sends_first]
+                for n in order:
+                    replies = list(grid.pull_messages(ids[n]) if sends_first else grid.send_and_receive(made[n]))
+                    losses += (reply.content["metrics"]["loss"] for reply in replies)
+                    models[n] = strategies[n].aggregate_train(at, replies)[0]
+            return [*losses, *(model["0"].numpy().tolist() for model in models)]
 
-        self.assertEqual(self.fail_over(app, 9), [5, 5])
+        for order, sends_first in itertools.product([(0, 1), (1, 0)], [False, True]):
+            self.assert_resumes_anywhere(functools.partial(app, order=order, sends_first=sends_first))
+
+    def test_an_evaluation_that_is_unanswered_at_the_checkpoint_is_sent_again(self) -> None:
+        def app(grid: Grid, _: Context) -> list[Any]:
+            averaging = FedAvg()
+            arrays = small()
+            losses: list[Any] = []
+            for at in range(1, 5):
+                ids = list(grid.push_messages(averaging.configure_evaluate(at, arrays, ConfigRecord(), grid)))
+                messages = averaging.configure_train(at, arrays, ConfigRecord(), grid)
+                arrays = averaging.aggregate_train(at, grid.send_and_receive(messages))[0]
+                for reply in grid.pull_messages(ids):
+                    losses.append((ids.index(reply.metadata.reply_to_message_id), reply.content["metrics"]["loss"]))
+            return losses
+
+        expected = (hosts := Mortal(answer, 2)).finish(app)
+        self.assertEqual(len(expected), 8)
+        for kills in itertools.combinations(range(1, hosts.requests), 2):
+            self.assertEqual(Mortal(answer, 2, kill_at=kills).finish(app), expected, kills)
+
+    def test_a_loop_may_measure_and_copy_the_arrays_of_replies(self) -> None:
+        def app(grid: Grid, _: Context) -> int:
+            averaging = FedAvg()
+            total_bytes = 0
+            for at in range(1, 7):
+                replies = list(grid.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+                for reply in replies:
+                    reply.content["arrays"] = copied = ArrayRecord(dict(reply.content.array_records["arrays"]))
+                    total_bytes += copied.count_bytes() + sum(len(array.data) for array in copied.values())
+                averaging.aggregate_train(at, replies)
+            return total_bytes
+
+        self.assertEqual((self.fail_over(app, 8), self.warnings), (Mortal(add_one, 2).finish(app), ""))
+
+    def test_a_wrapper_that_reads_values_keeps_its_state_wherever_that_is(self) -> None:
+        class Layer(Plain):
+            """Adds up the replies' values in an attribute, and passes each to `on_value`."""
+
+            def __init__(self, grid: Grid, on_value: Callable[[float], None]) -> None:
+                self.grid = grid
+                self.on_value = on_value
+                self.total = 0.0
+
+            def get_node_ids(self) -> Iterable[int]:
+                return self.grid.get_node_ids()
+
+            def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+                return self.grid.push_messages(messages)
+
+            def pull_messages(self, *ids: Any, **_: Any) -> Iterable[Message]:
+                replies = list(self.grid.pull_messages(*ids))
+                for record in (record for reply in replies for record in reply.content.array_records.values()):
+                    self.total += float(record["0"].numpy()[0])
+                    self.on_value(float(record["0"].numpy()[0]))
+                return replies
+
+            def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Any:
+                return self.pull_messages(self.push_messages(messages))
+
+        def app(grid: Grid, _: Context, has_loop: bool) -> tuple[Any, ...]:
+            def add(value: float) -> None:
+                nonlocal total
+                total += value
+
+            total = 0.0
+            SEEN.clear()
+            outer = Layer(inner := Layer(grid, add), lambda value: SEEN.append(round(100 * value)))
+            averaging = FedAvg()
+            arrays = small()
+            if has_loop:
+                for at in range(1, 4):
+                    replies = outer.send_and_receive(averaging.configure_train(at, arrays, ConfigRecord(), grid))
+                    arrays = averaging.aggregate_train(at, replies)[0]
+            else:
+                averaging.start(outer, arrays, 3)
+            return total, inner.total, outer.total, list(SEEN)
+
+        for has_loop in (False, True):
+            self.assert_resumes_anywhere(functools.partial(app, has_loop=has_loop))
+
+    def test_a_wrapper_of_the_legacy_api_keeps_its_state(self) -> None:
+        class Meter:
+            def __init__(self, grid: Grid) -> None:
+                self.grid = grid
+                self.run = grid.run
+                self.get_node_ids = grid.get_node_ids
+                self.groups: set[tuple[str, str]] = set()
+
+            def send_and_receive(self, messages: list[Message], **_: Any) -> Any:
+                self.groups.update((one.metadata.message_type, one.metadata.group_id) for one in messages)
+                return self.grid.send_and_receive(messages)
+
+        def app(grid: Grid, context: Context) -> Any:
+            strategy = flwr.server.strategy.FedAvg(**server.legacy_minimum(context))
+            components = flwr.server.ServerAppComponents(strategy=strategy, config=flwr.server.ServerConfig(4))
+            meter: Any = Meter(grid)
+            ServerApp(server_fn=lambda _: components)(meter, context)
+            return meter.groups
+
+        hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
+        self.assertEqual(self.fail_over(app, 19, hosts[0]), hosts[1].finish(app))
 
     def test_a_wrapper_of_the_grid_keeps_its_attributes(self) -> None:
         class Budget:
@@ -402,28 +545,13 @@ class FaithfulTest(ReplayTest):
 
 class WarningTest(ReplayTest):
     def test_an_app_whose_replies_are_not_recorded_is_warned_before_and_at_the_replay(self) -> None:
-        (hosts := Mortal(with_long_config, 2)).accepted = [fidelity.NEEDS_REPLIES]
+        (hosts := Mortal(with_long_config, 2)).accepted = [unrecorded("count_replies")]
         self.fail_over(count_replies, 8, hosts)
-        self.assertRegex(self.first_log.getvalue(), r"After a failover, a replay would not be faithful: count_replies")
+        self.assertRegex(self.first_log.getvalue(), r"After a failover, the job would stop: count_replies")
         self.assertRegex(
             self.warnings,
-            r"^rounds 1 to 4 is not faithful: count_replies\(\) in test_flower_replay.py .* result in an attribute\n",
+            r"^rounds 1 to 4 is not faithful: count_replies\(\) in test_flower_replay.py .* result in an attribute$",
         )
-
-    def test_a_wrapper_that_reads_the_values_of_single_replies_is_warned(self) -> None:
-        class Reads:
-            def __init__(self, grid: Grid) -> None:
-                self.grid = grid
-                self.get_node_ids = grid.get_node_ids
-                self.push_messages = grid.push_messages
-
-            def pull_messages(self, ids: Iterable[str]) -> list[Message]:
-                replies = list(self.grid.pull_messages(ids))
-                replies[0].content.array_records["arrays"].to_numpy_ndarrays()
-                return replies
-
-        self.fail_over(lambda grid, _: watch_models(Reads(grid)))  # type: ignore[arg-type]
-        self.assertIn("rounds 1 to 4 is not faithful: the app reads the arrays of single", self.warnings)
 
     def test_a_wrapper_of_the_grid(self) -> None:
         class Meter:
@@ -458,7 +586,7 @@ class WarningTest(ReplayTest):
                 pulls = (list(grid.pull_messages(ids)) for _ in range(1000))
                 averaging.aggregate_train(at, next(replies for replies in pulls if len(replies) == 2))
 
-        (hosts := Mortal(with_long_config, 2)).accepted = [fidelity.NEEDS_REPLIES]
+        (hosts := Mortal(with_long_config, 2)).accepted = [unrecorded("app")]
         with (
             patch("checkpoint_store.flower.replay.monotonic", itertools.count().__next__),
             self.assertRaisesRegex(Refused, "waits for replies in round 1, .* as many replies as"),
@@ -475,7 +603,7 @@ class WarningTest(ReplayTest):
                 ["pass", "print(len(r))", "if m: pass", "self.last = r", "n = r; meter(n)", "return r[0]"]
             ):
                 (file := folder / f"{at}.py").write_text(clean + use)
-                self.assertEqual(loops.uses_messages(str(file), 2), use != "pass", use)
+                self.assertEqual(loops.relay_at(str(file), 2) is None, use != "pass", use)
 
     def test_files_that_a_skipped_call_writes_are_named(self) -> None:
         def writing(write: Callable[[int, Any], Any]) -> App:

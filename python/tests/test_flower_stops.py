@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import csv
 import datetime
 import functools
 import importlib
+import io
+import itertools
 import logging
 import os
+import pickle
 import sys
 import tempfile
 import threading
@@ -18,15 +22,17 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import flwr.server
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
-from flwr.serverapp import Grid
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.server.workflow import DefaultWorkflow
+from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from checkpoint_store import Refused
 from checkpoint_store.flower import RoundFailed, Unfaithful
 from checkpoint_store.flower.cleanup import JobFiles
-from checkpoint_store.flower.fidelity import NEEDS_REPLIES
 from flower_hosts import Hosts, client, config, files_in, selective, server
 from launcher import wait_until
 from test_flower import Killed, Mortal
@@ -40,6 +46,7 @@ from test_flower_replay import (
     logged,
     new_host,
     small,
+    unrecorded,
     with_long_config,
 )
 
@@ -122,7 +129,7 @@ class StopTest(ReplayTest):
         **settings: Any,
     ) -> None:
         """Check that `app` stores nothing after a failover, until the causes are accepted."""
-        hosts = Mortal(client_app, 2, kill_at=[kill_at])
+        hosts = Mortal(client_app, 2, config(kind="legacy-api"), kill_at=[kill_at])
         hosts.accepted = list(accepted)
         hosts.settings = hosts.settings | settings
         with new_host():
@@ -293,18 +300,105 @@ class OtherCourseTest(StopTest):
 
     def test_a_loop_that_computes_the_model_from_the_replies(self) -> None:
         app = self.loop(lambda _, arrays, replies: ArrayRecord([arrays["0"].numpy() + 1 + len(replies)]))
-        self.assert_stops(app, "computes another model from the aggregate", 8, with_long_config, [NEEDS_REPLIES])
-        self.assert_stops(
-            app, "changes the aggregate, and handles the single replies", 2, with_long_config, [NEEDS_REPLIES]
-        )
+        accepted = [unrecorded("app", "test_flower_stops.py")]
+        self.assert_stops(app, "computes another model from the aggregate", 8, with_long_config, accepted)
+        self.assert_stops(app, "handles the messages or the single replies", 2, with_long_config)
 
     def test_a_loop_that_reads_the_values_of_single_replies(self) -> None:
-        app = self.loop(lambda _, arrays, replies: (first_value_of(replies), arrays)[1])
-        for kill_at in (2, 8):
-            self.assert_stops(app, "reads the arrays of single messages or replies", kill_at)
+        ways: list[Callable[[ArrayRecord], Any]] = [
+            lambda record: record.to_numpy_ndarrays(),
+            lambda record: np.load(io.BytesIO(record["0"].data)),
+            lambda record: record["0"].data[-len(record["0"].data) // 2 :],
+            lambda record: ArrayRecord(dict(record))["0"].numpy(),
+            lambda record: copy.deepcopy(record)["0"].numpy(),
+            pickle.dumps,
+        ]
+        for read, kill_at in itertools.product(ways, (2, 8)):
+
+            def step(_: Grid, arrays: ArrayRecord, replies: list[Message], read: Any = read) -> ArrayRecord:
+                read(replies[0].content["arrays"])
+                return arrays
+
+            self.assert_stops(self.loop(step), "reads the arrays of single messages or replies", kill_at)
+
+    def test_a_loop_that_reads_values_before_the_aggregation_is_told_so_at_once(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            averaging = FedAvg()
+            replies = list(grid.send_and_receive(averaging.configure_train(1, small(), ConfigRecord(), grid)))
+            first_value_of(replies)
+            averaging.aggregate_train(1, replies)
+
+        with logged() as text:
+            Mortal(add_one, 2).finish(app)
+        self.assertIn("After a failover, the job would stop: the app reads the arrays", text.getvalue())
+
+    def test_a_loop_that_sends_a_replayed_reply_to_a_client_after_the_replay(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            averaging = FedAvg()
+            own: dict[int, Any] = {}
+            for at in range(1, 7):
+                messages = list(averaging.configure_train(at, small(), ConfigRecord(), grid))
+                for message in messages:
+                    arrays = own.get(message.metadata.dst_node_id, small())
+                    message.content = RecordDict({**message.content, "arrays": arrays})
+                replies = list(grid.send_and_receive(messages))
+                averaging.aggregate_train(at, replies)
+                own = {reply.metadata.src_node_id: reply.content["arrays"] for reply in replies}
+
+        self.assert_stops(app, "reads the arrays of single messages or replies", 8)
 
     def test_a_loop_that_looks_at_replies_that_cannot_be_recorded(self) -> None:
-        self.assert_stops(count_replies, "looks at replies that cannot be recorded", 8, with_long_config)
+        self.assert_stops(count_replies, "count_replies.* handles the messages", 8, with_long_config)
+
+    def test_a_loop_that_may_read_a_wrappers_state_before_that_is_restored(self) -> None:
+        class Latest:
+            def __init__(self, grid: Grid) -> None:
+                self.grid = grid
+                self.value = 0.0
+
+            def send_and_receive(self, messages: Iterable[Message]) -> list[Message]:
+                replies = list(self.grid.send_and_receive(messages))
+                self.value = first_value_of(replies) if replies else 0.0
+                return replies
+
+        def app(grid: Grid, _: Context) -> float:
+            averaging = FedAvg()
+            latest = Latest(grid)
+            total = 0.0
+            for at in range(1, 7):
+                replies = latest.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid))
+                total += latest.value
+                averaging.aggregate_train(at, replies)
+            return total
+
+        self.assert_stops(app, r"send_and_receive\(\) in test_flower_stops.py handles the messages", 8)
+
+    def test_a_legacy_server_that_reads_the_models_of_its_clients(self) -> None:
+        class Reads(flwr.server.Server):
+            def fit_round(self, server_round: int, timeout: Any) -> Any:
+                result: Any = super().fit_round(server_round, timeout)
+                parameters_to_ndarrays(result[2][0][0][1].parameters)
+                return result
+
+        def app(grid: Grid, context: Context) -> None:
+            own = Reads(client_manager=flwr.server.SimpleClientManager())
+            components = flwr.server.ServerAppComponents(server=own, config=flwr.server.ServerConfig(4))
+            ServerApp(server_fn=lambda _: components)(grid, context)
+
+        self.assert_stops(app, "reads the arrays of single messages or replies", 8, client.app)
+
+    def test_a_legacy_workflow_of_the_app_that_gets_no_clients(self) -> None:
+        def own_fit(_: Grid, context: Any) -> None:
+            at = context.state["config"]["current_round"]
+            model = ndarrays_to_parameters([np.zeros(2)])
+            if chosen := context.strategy.configure_fit(at, model, context.client_manager):
+                context.strategy.aggregate_fit(at, [(one, one.fit(ins, None, at)) for one, ins in chosen], [])
+
+        def app(grid: Grid, context: Context) -> None:
+            legacy = flwr.server.LegacyContext(context, flwr.server.ServerConfig(4))
+            DefaultWorkflow(own_fit)(grid, legacy)
+
+        self.assert_stops(app, r"own_fit\(\) in test_flower_stops.py handles the messages", 8, client.app)
 
     def test_a_loop_that_sends_training_messages_of_its_own(self) -> None:
         def step(grid: Grid, arrays: ArrayRecord, _: Any) -> ArrayRecord:

@@ -121,6 +121,18 @@ def on_new_workflow(callback: Callable[[LegacyContext], None]) -> None:
     LegacyContext.__init__ = observed  # type: ignore[method-assign, assignment]
 
 
+def on_legacy_grid(callback: Callable[[Any], None]) -> None:
+    """Call `callback` with the `Grid` of every run of the legacy API from now on, before its first round."""
+    names = vars(importlib.import_module("flwr.server.compat.app_utils"))
+    update = names["_update_client_manager"]
+
+    def observed(grid: Any, *args: Any) -> None:
+        callback(grid)
+        update(grid, *args)
+
+    names["_update_client_manager"] = observed
+
+
 @contextmanager
 def around_polling(wrapper: Callable[..., list[Message]]) -> Iterator[None]:
     """Have `Strategy.start()` call `wrapper` with its function that polls for replies, and with that one's arguments.

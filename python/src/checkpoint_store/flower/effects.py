@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import itertools
 import linecache
 import os
@@ -20,7 +19,6 @@ from typing import Any
 
 from .state import STRATEGIES, fingerprint, is_app_code, is_plain_object, is_stateless
 
-GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
 UNKNOWN_FILE = "a file outside the working directory and the app's folder"
 
 # Files that compiled code writes are looked for if a call has written this much, among this many files. Above the
@@ -56,10 +54,11 @@ class Variables(MutableMapping[str, Any]):
         self._changed: dict[str, None] = {}
         self._cells: dict[str, types.CellType] = {}
 
-    def add_closures(self, owner: Any) -> None:
-        """Add the variables that a callback, or a strategy's methods and callbacks, keep between their calls."""
+    def add_closures(self, owner: Any, prefix: str = "") -> None:
+        """Add the variables that a strategy's methods and callbacks keep, or a callback or a list of them."""
 
         def add(name: str, cell: types.CellType) -> None:
+            name = prefix + name
             while name in cells:
                 name += "'"
             cells[name] = cell
@@ -70,7 +69,7 @@ class Variables(MutableMapping[str, Any]):
                     add(name, types.CellType(value))
 
         cells: dict[str, types.CellType] = {}
-        queue = [owner]
+        queue = list(owner) if type(owner) is list else [owner]
         seen = set()
         add_mutable("the evaluation", [owner] if is_plain_object(owner) else [])
         for item in queue:
@@ -329,9 +328,3 @@ def is_mentioned(name: str) -> bool:
 def place_of(code: types.CodeType) -> str:
     """Name a function for a warning."""
     return f"{code.co_name}() in {os.path.basename(code.co_filename)}"
-
-
-def wrapper_of(grid: Any) -> str | None:
-    """Return the app's function through which the messages of `grid` pass, if there is one."""
-    codes = (getattr(getattr(grid, name, None), "__code__", None) for name in GRID_METHODS)
-    return next((place_of(code) for code in codes if inspect.iscode(code) and is_app_code(code.co_filename)), None)

@@ -38,9 +38,9 @@ READS_ARRAYS = (
     "the app reads the arrays of single messages or replies, which are not stored, and gets zeros instead. "
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
-NEEDS_REPLIES = (
-    "the app's loop looks at replies that cannot be recorded, so it may take another course. "
-    "Use them only in the strategy's aggregate_* methods, or checkpoint the loop with restore() and save()"
+OTHER_MESSAGES = (
+    "{place} does not get the messages of these rounds as they were, so what it writes or prints about them differs. "
+    "Keep that in an attribute, and write it after the training"
 )
 SENDS_MESSAGES = (
     "the app sends messages of its own, so the clients answer them again, from their present state. "
@@ -76,10 +76,6 @@ OTHER_EVALUATION = (
 OTHER_MODEL = (
     "the app's loop computes another model from the aggregate than it did before, so the training may continue from a "
     "different model. Compute it in the strategy's aggregate_* method, or checkpoint the loop with restore() and save()"
-)
-MODEL_FROM_REPLIES = (
-    "the app's loop changes the aggregate, and handles the single replies of a round, which are not stored. "
-    "Compute the model in the strategy's aggregate_* method, or checkpoint the loop with restore() and save()"
 )
 OTHER_CLIENT_STATE = (
     "a ClientApp no longer has its Context.state of that round, and would continue with that of another. "
@@ -128,11 +124,6 @@ class Fidelity:
         # The description of each harmful cause that is not accepted.
         self._unaccepted: dict[str, str] = {}
 
-    @property
-    def reads_messages(self) -> bool:
-        """Whether the app's own code has handled messages or replies that a replay could not show it."""
-        return any(cause.endswith(READS_MESSAGES.format(place="")) for cause in self.foreseen)
-
     def foresee(self, cause: str, server_round: int, examples: Iterable[str] = ()) -> None:
         """Note a cause in a round that is being recorded."""
         first, _, known = self.foreseen.get(cause, (server_round, 0, []))
@@ -152,6 +143,11 @@ class Fidelity:
         if cause not in self._found:
             self.report(cause, [server_round], examples, is_harmful)
         self._found.setdefault(cause, []).append(server_round)
+
+    def stop_for(self, cause: str, server_round: int) -> None:
+        """Stop the job for a harmful cause, unless it is accepted."""
+        self.find(cause, server_round, is_harmful=True)
+        self.stop_if_harmed()
 
     def end_replay(self) -> None:
         """Report all rounds of the causes that were found in more than one."""
@@ -191,7 +187,7 @@ class Fidelity:
 
 
 def _is_harmful(foreseen: str) -> bool:
-    if foreseen == NEEDS_REPLIES:
+    if foreseen == READS_ARRAYS or foreseen.endswith(READS_MESSAGES.format(place="")):
         return True
     # Older checkpoints use this text for a method's metrics too.
     return foreseen.endswith(UNSTORABLE.partition("{name}")[2]) and "changes its result," not in foreseen

@@ -89,29 +89,19 @@ class _Data:
         return read(tensor.file, tensor.offset, tensor.nbytes, file.getvalue())
 
 
-class _BorrowedArray(Array):
-    """An `Array` that reads its `data` from a borrowed file on each use, until the app assigns other data.
+class LazyArray(Array):
+    """An `Array` whose `__getattr__()` provides its `data` on each use, until the app assigns other data."""
 
-    Flower's loop holds the replies of two rounds at once, but aggregates them one array at a time.
-    """
-
-    _stored: _Data
+    def __init_subclass__(cls) -> None:
+        # Flower puts the name of the class into an object's serialized form, and thus into its `object_id`.
+        cls.__name__ = cls.__qualname__ = "Array"
 
     @classmethod
-    def of(cls, array: Array, stored: _Data) -> Array:
-        borrowed = cls.__new__(cls)
-        vars(borrowed).update(dtype=array.dtype, shape=array.shape, stype=array.stype, _stored=stored)
-        return borrowed
-
-    def __getattr__(self, name: str) -> bytes:
-        if name != "data":
-            raise AttributeError(f"'Array' object has no attribute {name!r}")
-        return self._stored.read()
-
-    def numpy(self) -> NDArray[Any]:
-        if "data" in vars(self) or (self._stored.kind, self.stype) != ("npy", "numpy.ndarray"):
-            return super().numpy()
-        return self._stored.numpy()
+    def of(cls, array: Array, **attributes: Any) -> Array:
+        """Return an instance with the dtype and the shape of `array`, and with further `attributes`."""
+        lazy = cls.__new__(cls)
+        vars(lazy).update(attributes, dtype=array.dtype, shape=array.shape, stype=array.stype)
+        return lazy
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Array) and all(
@@ -130,8 +120,23 @@ class _BorrowedArray(Array):
         return Array, (self.dtype, tuple(self.shape), self.stype, self.data)
 
 
-# Flower puts the name of the class into an object's serialized form, and thus into its `object_id`.
-_BorrowedArray.__name__ = _BorrowedArray.__qualname__ = "Array"
+class _BorrowedArray(LazyArray):
+    """Reads its `data` from a borrowed file.
+
+    Flower's loop holds the replies of two rounds at once, but aggregates them one array at a time.
+    """
+
+    _stored: _Data
+
+    def __getattr__(self, name: str) -> bytes:
+        if name != "data":
+            raise AttributeError(f"'Array' object has no attribute {name!r}")
+        return self._stored.read()
+
+    def numpy(self) -> NDArray[Any]:
+        if "data" in vars(self) or (self._stored.kind, self.stype) != ("npy", "numpy.ndarray"):
+            return super().numpy()
+        return self._stored.numpy()
 
 
 class Packer:
@@ -255,7 +260,7 @@ class Unpacker:
             data = self._find(*reference)
             is_lazy = self._is_lazy and isinstance(data.tensor.file, Borrowed)
             array = Array(dtype=dtype, shape=tuple(shape), stype=stype, data=b"" if is_lazy else data.read())
-            return _BorrowedArray.of(array, data) if is_lazy else array
+            return _BorrowedArray.of(array, _stored=data) if is_lazy else array
         # Add the items one by one, because the constructor of `ArrayRecord` would read each array's data.
         record = _RECORDS[kind]()
         for key, item in content.items():

@@ -16,6 +16,7 @@ import functools
 import hashlib
 import inspect
 import json
+import operator
 import random
 import sys
 import threading
@@ -23,7 +24,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, Context, Message
@@ -31,11 +32,11 @@ from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused
-from . import effects, fidelity, loops, metrics
+from . import effects, fidelity, loops, metrics, wrappers
 from .calls import Call, Fit, checksum_of, copy_of, receiver_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .empty_rounds import EmptyRounds, Errors, main_error
-from .exchanges import Playback, Recording
+from .exchanges import Exchanges, Step, Ticket
 from .fidelity import Fidelity
 from .fidelity import log as log
 from .packing import MODEL, Files, Json
@@ -44,12 +45,10 @@ from .replay import Options, Replay
 from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
 from .state import (
     OPTIMIZER_ATTRIBUTES,
-    STRATEGIES,
     Generators,
     StatePacker,
     Tracker,
     is_app_code,
-    is_app_object,
     pack_error,
 )
 
@@ -98,6 +97,8 @@ class Recorder:
         self.ignore: set[str] = set()
         # The `LegacyContext` of a legacy workflow, if the caller has set it. Replayed results are written to it.
         self.workflow: Any = None
+        # The `Grid` of the legacy API, if the caller has set it.
+        self.legacy_grid: Any = None
         # Those of this round. The caller may add entries.
         self.errors: Errors = {}
         self.empty_rounds = EmptyRounds()
@@ -109,15 +110,15 @@ class Recorder:
         self._options = options
         self.checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
-        self._wrapper: Any = None
-        # The exchange of the last `configure_*` call, if the app looks at it: its key, and what is lost without it.
-        self._recording: tuple[Recording, Key, list[str]] | None = None
-        # The caller answers the app's messages from this.
-        self.playback = Playback()
         self._variables = effects.Variables()
         self._unrestored: dict[str, str] = {}
         self._shared = Tracker(self._warn, self._unrestored)
         self._shared.add_mapping("variable", self._variables)
+        self._wrappers = wrappers.Wrappers(self._shared, self._variables)
+        # The state after the last `configure_*` or `aggregate_*` call, if a wrapper may have been at work since.
+        self._before_wrapper: wrappers.State | None = None
+        # Whether the app's loop may look at a wrapper's state before the aggregation, which restores it in a replay.
+        self._has_gap = False
         self._generators: Generators | None = None
         self._fits: list[Fit] = []
         self._current: Fit | None = None
@@ -138,6 +139,7 @@ class Recorder:
         self._unstored: dict[str, Any] = {}
         run = self._read_run(storage)
         self.fidelity = Fidelity(run["foreseen"] if run else {}, options.is_accepted)
+        self.exchanges = Exchanges(self.checkpoints, self.fidelity)
         self._rebuilt = Rebuilt()
         # The files that calls in the stored rounds have written, and that a replay does not write again.
         self.unrepeated_files: set[str] = set()
@@ -179,6 +181,11 @@ class Recorder:
         """Whether checkpoints are being written, which is so once the app has used a strategy or called `restore()`."""
         return bool(self._fits) or self._is_manual
 
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the app has yet to reach the newest checkpoint."""
+        return self._replay is not None
+
     def track(self, context: Context) -> None:
         """Include the ServerApp's `Context.state` in every checkpoint."""
         self._context = context
@@ -197,25 +204,18 @@ class Recorder:
         if self._replay is not None:
             self._replay.close()
 
+    def take_ticket(self, message: Message) -> Ticket | None:
+        """Call this from the `Grid` for each message of the app. In a replay, one with a ticket must not be sent."""
+        return None if self._in_call else self.exchanges.take_ticket(message)
+
     def on_message(self, trains: bool) -> None:
-        """Call this from the `Grid` for each message that the app sends. Raises if it must not be sent."""
+        """Call this from the `Grid` for each message that it sends. Raises if it must not be sent."""
         self.fidelity.raise_if_stopped()
         if self._replay is not None and self._round:
             cause = fidelity.TRAINS_AGAIN if trains else fidelity.SENDS_MESSAGES
             self.fidelity.find(cause, self._round, is_harmful=trains)
             if trains:
                 self.fidelity.stop_if_harmed()
-        elif self._replay is None and self._round and not self._in_call and self._recording is None:
-            caller = sys._getframe(1)
-            while caller.f_back and caller.f_globals.get("__package__") == __package__:
-                caller = caller.f_back
-            if caller.f_code.co_name in effects.GRID_METHODS and is_app_code(caller.f_code.co_filename):
-                self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
-
-    def on_reply(self, reply: Message) -> None:
-        """Call this from the `Grid` for each reply that the app receives."""
-        if self._recording is not None and not self._in_call:
-            self._recording[0].add(reply)
 
     def on_pull(self) -> None:
         """Call this from the `Grid` when the app pulls for replies in vain, and none is on its way."""
@@ -255,25 +255,28 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
-            self._end_step(strategy)
             call = Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
             if name == "initialize_parameters":
                 return self._initialize(self._begin(strategy), call)
-            if name in ("aggregate_train", "aggregate_fit"):
-                return self._aggregate_train(self._fit_of(strategy), call)
-            self._check_previous_round()
-            if name in ("configure_train", "configure_fit"):
-                return self._configure_train(strategy, call, sys._getframe(1))
-            fit = self._fit_of(strategy)
-            if name == "configure_evaluate":
-                return self._configure_evaluate(fit, call, sys._getframe(1))
+            if name not in ("aggregate_train", "aggregate_fit"):
+                self._check_previous_round()
             if name == "evaluate":
-                return self._evaluate(fit, call)
-            if self._replay is not None:
-                return self._replay.aggregate_evaluate(fit, call)
-            return self._record(fit, name, call, replies=sort_replies(fit, call))
+                return self._evaluate(self._fit_of(strategy), call)
+
+            phase = "evaluate" if name.endswith("evaluate") else "train"
+            with self._between_exchanges(strategy, phase):
+                if name in ("configure_train", "configure_fit"):
+                    return self._configure_train(strategy, call, sys._getframe(1))
+                fit = self._fit_of(strategy)
+                if name == "configure_evaluate":
+                    return self._configure_evaluate(fit, call, sys._getframe(1))
+                if phase == "train":
+                    return self._aggregate_train(fit, call)
+                if self._replay is not None:
+                    return self._replay.aggregate_evaluate(fit, call)
+                return self._record(fit, name, call, replies=sort_replies(fit, call))
 
         return intercepted
 
@@ -396,26 +399,21 @@ class Recorder:
         tracker = self._track(fit)
         if not fit.is_legacy:
             tracker.add_mapping("train_config", call.get(2, "config"))
-            self._track_wrapper(_grid_of(call))
         self._note_initial_model(fit, model)
         self._round += 1
         fit.round = server_round
         fit.job_round = self._round
         fit.calls = Counter()
-        was_replayed = fit.is_replayed
         fit.is_replayed = self._replay is not None
         if loop := _loop_of(fit, caller):
             self._rebuilt.loops.add(loop)
+        step = self._step_of(fit, call, caller, "train")
         if self._replay is None:
             self.errors.clear()
             fit.model = copy_of(model)
             checksum = checksum_of(model)
-            if fit.checksum not in (None, checksum):
-                # Had the loop done so in a stored round, the replay would have checked its result.
-                if was_replayed and not self._changes_aggregate and self.fidelity.reads_messages:
-                    self._stop(fidelity.MODEL_FROM_REPLIES, self._round - 1)
-                self._changes_aggregate = True
-            messages = self._sample(fit, call, caller, "train", checksum=checksum)
+            self._changes_aggregate |= fit.checksum not in (None, checksum)
+            messages = self._sample(fit, call, step, "train", checksum=checksum)
             fit.awaited = set(map(receiver_of, messages))
             return messages
         last_round = self._replay.run["fits"][fit.index]["round"]
@@ -425,81 +423,83 @@ class Recorder:
             )
         self._replay.check_missing_rounds()
         self._replay.configure_train(fit, model)
-        return self._replay_messages(fit, self._replay, "train", model, caller)
+        return self._replay_messages(fit, self._replay, "train", model, step)
 
     def _configure_evaluate(self, fit: Fit, call: Call, caller: FrameType) -> list[Any]:
         if not fit.is_legacy:
             self._track(fit).add_mapping("evaluate_config", call.get(2, "config"))
+        step = self._step_of(fit, call, caller, "evaluate")
         if self._replay is None:
-            return self._sample(fit, call, caller, "evaluate")
+            return self._sample(fit, call, step, "evaluate")
         self._replay.skip(fit, "configure_evaluate")
-        return self._replay_messages(fit, self._replay, "evaluate", call.get(1, "arrays", "parameters"), caller)
+        return self._replay_messages(fit, self._replay, "evaluate", call.get(1, "arrays", "parameters"), step)
 
-    def _replay_messages(self, fit: Fit, replay: Replay, phase: str, model: Any, caller: FrameType) -> list[Any]:
+    def _step_of(self, fit: Fit, call: Call, caller: FrameType, phase: str) -> Step | None:
+        """Return the step that `call` begins, if the app's own code looks at its messages or replies."""
+        code = caller.f_code
+        grid = self.legacy_grid if fit.is_legacy else _grid_of(call)
+        is_in_loop = is_app_code(code.co_filename)
+        relay = loops.relay_at(code.co_filename, caller.f_lineno) if is_in_loop else None
+        if fit.is_legacy:
+            fit.has_own_server |= _loop_of(fit, caller) is not None
+            # A `Server` gets stand-ins for the clients, but a workflow gets none.
+            is_in_loop &= self._has_workflow(fit)
+        elif relay and (sender := _value_of(relay.sender, caller)) is not None:
+            grid = sender
+            is_in_loop = False
+        self._has_gap = relay is not None and relay.has_gap
+        self._wrappers.track(fit.index, phase, grid)
+
+        place = (_loop_of(fit, caller) if is_in_loop or fit.is_legacy else None) or wrappers.place_in(grid)
+        return Step(fit.take_key(f"messages_{phase}"), fit.job_round, place, is_in_loop) if place else None
+
+    def _has_workflow(self, fit: Fit) -> bool:
+        return self.workflow is not None and self.workflow.strategy is fit.strategy()
+
+    def _replay_messages(self, fit: Fit, replay: Replay, phase: str, model: Any, step: Step | None) -> list[Any]:
         """Return the result of a skipped `configure_*` method, such that the app gets that of the aggregation."""
         if not fit.is_legacy:
-            exchange = replay.entries.get(fit.take_key(f"exchange_{phase}"))
-            if exchange is not None and self is active:
-                on_read = functools.partial(self._on_made_up_values, fit.job_round, _uses_messages(caller))
-                self.playback = Playback.of(exchange.get("result"), model, on_read)
-            return list(self.playback.messages)
+            return self.exchanges.replay(step, replay.entries.get(step.key), model) if step and self is active else []
         if (entry := replay.entries.get(fit.key(f"aggregate_{phase}"))) is None:
             return []
-        if self.workflow is None or self.workflow.strategy is not fit.strategy():
-            return stand_ins(entry.get("replies"), model, trains=phase == "train")
+        if not self._has_workflow(fit):
+            job_round = fit.job_round
+            return stand_ins(
+                entry, model, phase == "train", lambda: self.fidelity.stop_for(fidelity.READS_ARRAYS, job_round)
+            )
         replay_workflow(self.workflow, fit.round, trains=phase == "train")
         return []
 
-    def _on_made_up_values(self, job_round: int, is_in_loop: bool) -> None:
-        """A wrapper of the `Grid` gets its attributes back, but nothing restores the variables of a loop."""
-        self.fidelity.find(fidelity.READS_ARRAYS, job_round, is_harmful=is_in_loop)
-        if is_in_loop:
-            self.fidelity.stop_if_harmed()
+    @contextmanager
+    def _between_exchanges(self, strategy: Any, phase: str) -> Iterator[None]:
+        """Run a `configure_*` or `aggregate_*` method of `strategy` in this."""
+        if (step := self.exchanges.unrecorded_step) is None:
+            self._before_wrapper = None
+        elif self._has_gap and self._before_wrapper and self._wrappers.have_changed(self._before_wrapper):
+            self._foresee(fidelity.READS_MESSAGES.format(place=step.place))
+        fit = self._last_fit(strategy)
+        self.exchanges.before_call(fit.index if fit else len(self._fits), phase)
+        try:
+            yield
+        finally:
+            if self._current is not None:
+                key = self._current.take_key("replies")
+                self.exchanges.after_call(key, self._replay.entries.get(key) if self._replay else None)
+        is_watched = self._replay is None and self._wrappers.is_used and self.exchanges.has_open_step
+        self._before_wrapper = self._wrappers.state() if is_watched else None
 
-    def _end_step(self, strategy: Any) -> None:
-        """Call this before the next call of a `strategy`. Another one's replies may be among the recorded ones."""
-        self.playback = Playback()
-        if self._recording is not None:
-            recording, key, causes = self._recording
-            self._recording = None
-            if self._fits[key[0]].strategy() is not strategy:
-                # Such a loop keeps its messages for a while, which need not mean that it looks at them.
-                self._foresee(causes[0])
-            elif (result := recording.result()) is not None:
-                self.checkpoints.add(key, result=result)
-            else:
-                for cause in causes:
-                    self._foresee(cause)
-
-    def _sample(self, fit: Fit, call: Call, caller: FrameType, phase: str, **details: Any) -> list[Any]:
+    def _sample(self, fit: Fit, call: Call, step: Step | None, phase: str, **details: Any) -> list[Any]:
         """Call the strategy's `configure_*` method with `random` seeded from the round number.
 
         An app that sets its own seed then samples the same clients after a failover as it would have without one.
         """
-        if fit.is_legacy:
-            if type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
-                manager.clients = SortedClients(manager.clients)
-            place = _loop_of(fit, caller)
-            fit.has_own_server |= place is not None
-        elif _uses_messages(caller):
-            place = effects.place_of(caller.f_code)
-        else:
-            place = effects.wrapper_of(_grid_of(call))
+        if fit.is_legacy and type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
+            manager.clients = SortedClients(manager.clients)
         with _seeded(repr((self._sampling_seed, self._round, phase))):
             messages = list(self._record(fit, f"configure_{phase}", call, **details) or ())
-        if not place:
-            return messages
-
-        causes = [fidelity.READS_MESSAGES.format(place=place)]
-        if not fit.is_legacy and _uses_messages(caller):
-            causes.append(fidelity.NEEDS_REPLIES)
-        model = call.get(1, "arrays", "parameters")
-        # Only the runtime's own Grid can answer messages in a replay.
-        if self is active and isinstance(model, ArrayRecord):
-            self._recording = Recording(messages, model), fit.take_key(f"exchange_{phase}"), causes
-        else:
-            for cause in causes:
-                self._foresee(cause)
+        if step is not None:
+            # Only the runtime's own Grid can answer messages in a replay.
+            self.exchanges.record(step, messages, call.get(1, "arrays", "parameters") if self is active else None)
         return messages
 
     def _aggregate_train(self, fit: Fit, call: Call) -> Any:
@@ -512,7 +512,7 @@ class Recorder:
                 self._resume(replay)
             return aggregate
         if fit.is_replayed:
-            self._stop(fidelity.OTHER_CALLS.format(method=call.name), fit.job_round)
+            self.fidelity.stop_for(fidelity.OTHER_CALLS.format(method=call.name), fit.job_round)
             return None, None
         replies = sort_replies(fit, call)
         if not fit.is_legacy:
@@ -627,13 +627,6 @@ class Recorder:
             self._variables.add_closures(fit.strategy())
         return fit.tracker
 
-    def _track_wrapper(self, grid: Any) -> None:
-        """Store the attributes of the app's own wrapper of the `Grid`, because a replay may not rebuild them."""
-        if grid is not self._wrapper and is_app_object(grid):
-            self._wrapper = grid
-            strategies = [name for name, value in vars(grid).items() if isinstance(value, STRATEGIES)]
-            self._shared.add_object("grid", grid, strategies)
-
     def _check_origin(self, model: ArrayRecord) -> None:
         """Raise `OtherJob` if the initial arrays differ in names or shapes from the checkpointed job's.
 
@@ -659,11 +652,6 @@ class Recorder:
             self.empty_rounds.add(self._round, fit.awaited, self.errors)
             fit.awaited = set()
 
-    def _stop(self, cause: str, server_round: int) -> None:
-        """Stop the job for a harmful cause, unless it is accepted."""
-        self.fidelity.report(cause, [server_round], is_harmful=True)
-        self.fidelity.stop_if_harmed()
-
     def _other_job(self, reason: str) -> OtherJob:
         hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (
             self._round > 0 and self.fidelity.has_warned
@@ -686,11 +674,7 @@ class Recorder:
     def _record(self, fit: Fit, name: str, call: Call, replies: list[Any] | None = None, **details: Any) -> Any:
         """Run `call`, and add its outcome and `details` to the journal, under the method `name`."""
         key = fit.take_key(name)
-        described = (
-            describe_replies(replies or [], fit.is_legacy)
-            if fit.has_own_server or name == "aggregate_evaluate"
-            else None
-        )
+        described = describe_replies(replies or [], fit) if fit.has_own_server or name == "aggregate_evaluate" else None
         try:
             with self._watching(fit, key, call.name) as files:
                 result = self._run(call)
@@ -708,6 +692,8 @@ class Recorder:
             details["files"] = sorted(set(files))
         if replies is not None and (fit.has_own_server or "failures" in details):
             details["replies"] = described
+        if replies is not None and fit.has_own_server:
+            details["failed_clients"] = len(call.get(2, "failures")) or None
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
         self.on_result(fit.job_round, fit.reported_as(name), stored)
         if report := metrics.report(fit.job_round, fit.reported_as(name), stored):
@@ -734,6 +720,11 @@ class Recorder:
         # Taking a fingerprint flushes open files, so do that just before their sizes are read, both times.
         before = [tracker.fingerprints() for tracker in trackers]
         variables = self._variables.fingerprints()
+        if is_skipped and self._before_wrapper is not None:
+            # The replay gives the wrapper no messages, so what it has done with them is restored with this call.
+            before[1] = self._before_wrapper.tracked
+            variables = self._before_wrapper.variables
+            method = f"a wrapper of the Grid or {method}"
         with effects.watching_files() as files:
             try:
                 yield files
@@ -887,9 +878,11 @@ def _grid_of(call: Call) -> Any:
     return call.get(3, "grid") if len(call.args) + len(call.kwargs) > 3 else None
 
 
-def _uses_messages(caller: FrameType) -> bool:
-    file = caller.f_code.co_filename
-    return is_app_code(file) and loops.uses_messages(file, caller.f_lineno)
+def _value_of(expression: str, frame: FrameType) -> Any:
+    """Return the value of a variable or of its attribute, such as "self.grid". None for any other expression."""
+    with suppress(AttributeError):
+        return operator.attrgetter(expression)(SimpleNamespace(**{**frame.f_globals, **frame.f_locals}))
+    return None
 
 
 def _loop_of(fit: Fit, caller: FrameType) -> str | None:

@@ -23,7 +23,7 @@ from .effects import is_mentioned
 from .fidelity import Fidelity
 from .packing import Json
 from .rebuilt import Rebuilt
-from .replies import rebuild_replies
+from .replies import FAILED, rebuild_replies
 from .state import StateUnpacker, Tracker, unpack_error
 
 # Two evaluations agree within this relative error, which allows for the rounding of another processor.
@@ -197,9 +197,7 @@ class Replay:
         entry = self.entries.get(fit.key(call.name))
         if entry is not None and (failures := entry.get("failures")) is not None:
             if self._runs_again(fit, entry):
-                lost = (
-                    [[ConnectionError("this client failed in the original round")] * failures] if fit.is_legacy else []
-                )
+                lost = [[ConnectionError(FAILED)] * failures] if fit.is_legacy else []
                 # The call fails if it needs the real clients. The job can continue without its files.
                 with suppress(Exception):
                     self._execute(

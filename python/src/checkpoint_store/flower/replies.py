@@ -11,26 +11,51 @@ from flwr.common import Code, EvaluateIns, EvaluateRes, FitIns, FitRes, Paramete
 from flwr.server.client_proxy import ClientProxy
 
 from . import compat
+from .calls import Fit
+from .checkpoints import Entry
+from .reads import OnRead, WatchedParameters
+
+FAILED = "this client failed in the original round"
 
 
 class StandIn(ClientProxy):
-    """A legacy client that answers at once, with the numbers of a recorded result and the model that it is given.
+    """A legacy client that answers at once, with the numbers of a recorded result.
 
     Flower's legacy server does not aggregate a round that has no clients.
     """
 
-    def __init__(self, cid: str = "replay", examples: int = 1, metrics: Any = None, loss: float = 0.0) -> None:
+    def __init__(
+        self,
+        cid: str = "replay",
+        examples: int = 1,
+        metrics: Any = None,
+        loss: float = 0.0,
+        sizes: list[int] | None = None,
+    ) -> None:
         super().__init__(cid)
         self.node_id = int(cid) if cid.isdecimal() else 0
+        self.has_failed = False
+        # Called if the app reads the model of its result, which is not stored.
+        self.on_read: OnRead = lambda: None
         self._examples = examples
         self._metrics = metrics or {}
         self._loss = loss
+        # Those of the tensors of its result, unless they are the model's.
+        self._sizes = sizes
 
     def fit(self, ins: FitIns, *_: Any, **__: Any) -> FitRes:
-        return FitRes(Status(Code.OK, ""), ins.parameters, self._examples, self._metrics)
+        model = ins.parameters
+        if self._sizes is not None:
+            model = Parameters(list(map(bytes, self._sizes)), model.tensor_type)
+        return FitRes(self._status(), WatchedParameters(model, self.on_read), self._examples, self._metrics)
 
     def evaluate(self, *_: Any, **__: Any) -> EvaluateRes:
-        return EvaluateRes(Status(Code.OK, ""), self._loss, self._examples, self._metrics)
+        return EvaluateRes(self._status(), self._loss, self._examples, self._metrics)
+
+    def _status(self) -> Status:
+        if self.has_failed:
+            raise ConnectionError(FAILED)
+        return Status(Code.OK, "")
 
     def _refuse(self, *_: Any, **__: Any) -> Any:
         raise NotImplementedError("a replayed round has no real clients")
@@ -38,11 +63,17 @@ class StandIn(ClientProxy):
     get_properties = get_parameters = reconnect = _refuse
 
 
-def describe_replies(replies: list[Any], is_legacy: bool) -> list[Any] | None:
+def describe_replies(replies: list[Any], fit: Fit) -> list[Any] | None:
     """Return what is stored of the replies that a strategy aggregates. Returns None for messages with arrays."""
-    if is_legacy:
+    if fit.is_legacy:
         return [
-            [str(client.cid), result.num_examples, dict(result.metrics), getattr(result, "loss", 0.0)]
+            [
+                str(client.cid),
+                result.num_examples,
+                dict(result.metrics),
+                getattr(result, "loss", 0.0),
+                _other_sizes(result, fit.model),
+            ]
             for client, result in replies
         ]
     if any(reply.has_content() and reply.content.array_records for reply in replies):
@@ -56,6 +87,13 @@ def describe_replies(replies: list[Any], is_legacy: bool) -> list[Any] | None:
         for data in (reply.metadata for reply in replies)
     )
     return [[body, *data] for body, data in zip(bodies, metadata, strict=True)]
+
+
+def _other_sizes(result: Any, model: Parameters | None) -> list[int] | None:
+    if not isinstance(result, FitRes):
+        return None
+    sizes = list(map(len, result.parameters.tensors))
+    return None if model is not None and sizes == list(map(len, model.tensors)) else sizes
 
 
 def rebuild_replies(described: list[Any], is_legacy: bool) -> list[Any]:
@@ -74,13 +112,17 @@ def rebuild_replies(described: list[Any], is_legacy: bool) -> list[Any]:
     ]
 
 
-def stand_ins(described: list[Any] | None, model: Parameters, trains: bool) -> list[Any]:
-    """Return what a legacy `configure_*` method returns in a replayed round.
+def stand_ins(aggregation: Entry, model: Parameters, trains: bool, on_read: OnRead) -> list[Any]:
+    """Return what a legacy `configure_*` method returns in a replayed round, whose `aggregation` is in the journal."""
+    answering = [StandIn(*arguments) for arguments in aggregation.get("replies") or []]
+    failing = [StandIn() for _ in range(aggregation.get("failed_clients") or 0)]
+    clients = answering + failing or [StandIn()]
+    for client in clients:
+        client.has_failed = client in failing
+        client.on_read = on_read
 
-    `described` comes from `describe_replies()`.
-    """
     instruction = (FitIns if trains else EvaluateIns)(model, {})
-    return [(StandIn(*arguments), instruction) for arguments in described or [()]]
+    return [(client, instruction) for client in clients]
 
 
 def replay_workflow(workflow: Any, server_round: int, trains: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import itertools
 import json
@@ -15,7 +16,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, cast
 
-from flwr.app import Context, Error, Message, RecordDict
+from flwr.app import Context, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
 from ..errors import StoreError
@@ -23,6 +24,7 @@ from . import compat, fidelity, metrics, recorder
 from .attendance import Step, is_undisturbed
 from .channel import Port
 from .checkpoints import Storage
+from .exchanges import Ticket
 from .forms import escape, form_of
 from .nodes import daemon_id, flower_id, name_of
 from .packing import MODEL, Files, Json, Packer, Unpacker, why_too_large
@@ -41,6 +43,9 @@ _OWN_LOOP = (
     "and a failover starts it again from round 1. "
     "Add restore() and save() of checkpoint_store.flower to its loop."
 )
+# A message that was still unanswered at the checkpoint is sent again, if it is from one of this many last rounds. Each
+# of them keeps a model in memory.
+_RESENT_ROUNDS = 4
 
 
 class Undeliverable(StoreError):
@@ -52,12 +57,21 @@ class _Pending:
     """A message whose reply has not been pulled."""
 
     node_id: int
-    kind: str
-    group_id: str
-    ttl_s: float
+    metadata: Metadata
     expires_at: float
     step: Step
+    ticket: Ticket | None
     reply: tuple[Json, Files] | None = None
+
+
+@dataclass
+class _Replayed:
+    """A message that a replay has not sent, and whose reply has not been pulled."""
+
+    ticket: Ticket
+    metadata: Metadata
+    # None if it is too old to be sent again after the replay.
+    message: Message | None
 
 
 class Server(Grid):
@@ -75,8 +89,9 @@ class Server(Grid):
         self._changed = threading.Condition()
         self._sending = threading.Lock()
         self._pending: dict[str, _Pending] = {}
-        # The recorded replies that the app has not pulled yet, by the id of their message.
-        self._replayed: dict[str, Message] = {}
+        self._replayed: dict[str, _Replayed] = {}
+        # The key in `_pending` of each replayed message that was sent after all, by the id that the app knows.
+        self._resent: dict[str, str] = {}
         self._ids = itertools.count(1)
         self._last_sources: dict[str, Any] = {}
         # The daemon's answer to the last `save`, `load` or `list_rounds`.
@@ -200,22 +215,38 @@ class Server(Grid):
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         ids: list[str] = []
+
+        def unless_replayed() -> Iterator[tuple[int, Message, Ticket | None]]:
+            for message in messages:
+                key = next(self._ids)
+                ids.append(str(key))
+                compat.set_message_id(message, str(key))
+                ticket = self._recorder.take_ticket(message)
+                if ticket is None or not self._recorder.is_replaying:
+                    yield key, message, ticket
+                    continue
+                is_recent = self._recorder.stored_round - self._recorder.round < _RESENT_ROUNDS
+                self._replayed[str(key)] = _Replayed(
+                    ticket, copy.copy(message.metadata), message if is_recent else None
+                )
+
+        self._send_messages(unless_replayed())
+        return ids
+
+    def _send_messages(self, messages: Iterable[tuple[int, Message, Ticket | None]]) -> None:
+        """Send each message under the number that comes with it. These numbers must increase."""
         # Group consecutive messages with equal arrays into one batch, so that the arrays are passed to the
         # daemon only once.
         batches: list[tuple[Packer, list[Json]]] = []
         content = packed = None
-        for message in messages:
-            if self._recorder.playback.has(message):
-                ids.append(self._answer_from_record(message))
-                continue
+        for key, message, ticket in messages:
             if message.content is not content or not batches:
                 content = message.content
                 packer = Packer()
                 packed = packer.pack(content, "")
                 if not batches or packer.sources != batches[-1][0].sources:
                     batches.append((packer, []))
-            batches[-1][1].append(self._register(message, packed))
-            ids.append(message.metadata.message_id)
+            batches[-1][1].append(self._register(key, message, ticket, packed))
         with self._sending:
             for packer, outgoing in batches:
                 sources = packer.sources
@@ -226,7 +257,6 @@ class Server(Grid):
                 self._collector.count(*files.values())
         # The server now waits for its clients, so this delays nothing.
         self._collector.collect()
-        return ids
 
     def pull_messages(
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
@@ -234,28 +264,27 @@ class Server(Grid):
         """Return the replies that have come: to these messages, or else to all. Older flwr has only `message_ids`."""
         if reply_to_message_ids is not None and message_ids is not None:
             raise ValueError("pull_messages() takes either reply_to_message_ids or message_ids")
-        wanted = message_ids if reply_to_message_ids is None else reply_to_message_ids
+        named = message_ids if reply_to_message_ids is None else reply_to_message_ids
+        wanted = None if named is None else list(named)
+        replayed = self._pull_replayed(list(self._replayed) if wanted is None else wanted)
 
         with self._changed:
             now = time.monotonic()
-            ids = [*self._pending, *self._replayed] if wanted is None else list(wanted)
-            replayed = [self._replayed.pop(key) for key in ids if key in self._replayed]
+            ids = list(self._pending) if wanted is None else [self._resent.get(key, key) for key in wanted]
             known = {key: self._pending[key] for key in ids if key in self._pending}
             due = {
                 key: self._pending.pop(key)
                 for key, pending in known.items()
                 if pending.reply or pending.expires_at <= now
             }
-        if not known:
+        if not known and not replayed:
             self._recorder.on_pull()
         self._cancel({key: pending for key, pending in due.items() if pending.reply is None})
 
         replies = [self._reply(key, due[key]) for key in sorted(due, key=lambda key: due[key].node_id)]
         if self._undeliverable is not None:
             raise self._undeliverable
-        for reply in replies:
-            self._recorder.on_reply(reply)
-        return sorted(replayed, key=lambda reply: reply.metadata.src_node_id) + replies
+        return sorted(replayed + replies, key=lambda reply: reply.metadata.src_node_id)
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         ids = self.push_messages(messages)
@@ -280,7 +309,7 @@ class Server(Grid):
             return grid.pull_messages(ids)
 
         # Without nodes, it does not wait in a replay for a reply that has never come.
-        node_ids = list if self._recorder.playback.messages else grid.get_node_ids
+        node_ids = list if self._recorder.is_replaying else grid.get_node_ids
         patient = SimpleNamespace(push_messages=grid.push_messages, pull_messages=pull, get_node_ids=node_ids)
         replies = poll(patient, messages, timeout)
         self._end_exchange(awaited)
@@ -292,7 +321,9 @@ class Server(Grid):
                 while pending.reply is None and (left_s := min(deadline, pending.expires_at) - time.monotonic()) > 0:
                     self._changed.wait(min(left_s, threading.TIMEOUT_MAX))
 
-    def _end_exchange(self, ids: Iterable[str]) -> None:
+    def _end_exchange(self, ids: list[str]) -> None:
+        for key in ids:
+            self._replayed.pop(key, None)
         with self._changed:
             late = {key: self._pending.pop(key) for key in ids if key in self._pending}
         self._cancel(late)
@@ -323,7 +354,7 @@ class Server(Grid):
         if self._undeliverable is not None:
             raise self._undeliverable
 
-    def _register(self, message: Message, content: Json) -> Json:
+    def _register(self, key: int, message: Message, ticket: Ticket | None, content: Json) -> Json:
         metadata = message.metadata
         now = time.monotonic()
         node_id = metadata.dst_node_id
@@ -333,17 +364,17 @@ class Server(Grid):
             log.warning(_OWN_LOOP)
         self._recorder.on_message(trains)
         with self._changed:
-            key = next(self._ids)
             # Drop long-expired messages, because some apps never pull their replies. `_pending` is ordered
             # oldest first.
-            while self._pending and (oldest := next(iter(self._pending.items())))[1].expires_at + oldest[1].ttl_s < now:
+            while (
+                self._pending
+                and (oldest := next(iter(self._pending.items())))[1].expires_at + oldest[1].metadata.ttl < now
+            ):
                 del self._pending[oldest[0]]
             step = self._step_of(metadata.message_type)
             step.ask(node_id)
             self._unreported[step.round, step.kind] = step
-            self._pending[str(key)] = _Pending(
-                node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl, step
-            )
+            self._pending[str(key)] = _Pending(node_id, copy.copy(metadata), now + metadata.ttl, step, ticket)
             versions = self._versions.of(node_id)
             partitions = self._notes["partitions"]
             defaults = (
@@ -351,7 +382,6 @@ class Server(Grid):
                 if node_id in partitions
                 else {}
             )
-        compat.set_message_id(message, str(key))
         header = {
             "id": str(key),
             "node_id": node_id,
@@ -372,17 +402,25 @@ class Server(Grid):
             raise self._undeliverable
         return {"id": key, "node": daemon_id(node_id), "trains": trains, "header": text}
 
-    def _answer_from_record(self, message: Message) -> str:
-        """Return the id of `message`, which is not sent."""
-        key = str(next(self._ids))
-        compat.set_message_id(message, key)
-        if (body := self._recorder.playback.take_reply(message)) is not None:
-            sent = message.metadata
-            route = sent.dst_node_id, compat.SERVER_NODE_ID
-            self._replayed[key] = compat.make_message(
-                body, self._run.run_id, route, (f"{key}-reply", key), sent.message_type, sent.group_id, sent.ttl
-            )
-        return key
+    def _pull_replayed(self, ids: list[str]) -> list[Message]:
+        """Return the recorded replies to these messages. After the replay, send those that are still unanswered."""
+        replies = []
+        for key in ids:
+            if (sent := self._replayed.get(key)) is None:
+                continue
+            if (body := self._recorder.exchanges.take_reply(sent.ticket)) is not None:
+                replies.append(self._reply_to(sent.metadata, body))
+            elif self._recorder.is_replaying:
+                continue
+            elif sent.message is None:
+                error = Error(compat.MESSAGE_UNAVAILABLE, "the reply was lost in a failover")
+                replies.append(self._deliver(sent.metadata, error, sent.ticket))
+            else:
+                number = next(self._ids)
+                self._resent[key] = str(number)
+                self._send_messages([(number, sent.message, sent.ticket)])
+            del self._replayed[key]
+        return replies
 
     def _cancel(self, late: dict[str, _Pending]) -> None:
         if late:
@@ -392,10 +430,18 @@ class Server(Grid):
     def _reply(self, key: str, pending: _Pending) -> Message:
         body = self._body(int(key), pending)
         self._note_reply(pending, body)
-        route = pending.node_id, compat.SERVER_NODE_ID
-        return compat.make_message(
-            body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s
-        )
+        return self._deliver(pending.metadata, body, pending.ticket)
+
+    def _deliver(self, sent: Metadata, body: RecordDict | Error, ticket: Ticket | None) -> Message:
+        reply = self._reply_to(sent, body)
+        if ticket is not None:
+            self._recorder.exchanges.add_reply(ticket, reply)
+        return reply
+
+    def _reply_to(self, sent: Metadata, body: RecordDict | Error) -> Message:
+        route = sent.dst_node_id, compat.SERVER_NODE_ID
+        ids = f"{sent.message_id}-reply", sent.message_id
+        return compat.make_message(body, self._run.run_id, route, ids, sent.message_type, sent.group_id, sent.ttl)
 
     def _note_reply(self, pending: _Pending, body: RecordDict | Error) -> None:
         step = pending.step
@@ -552,6 +598,11 @@ def _intercept_strategies() -> None:
         if recorder.active is not None:
             recorder.active.workflow = workflow
 
+    def remember_grid(grid: Grid) -> None:
+        if recorder.active is not None:
+            recorder.active.legacy_grid = grid
+
     for base in STRATEGIES:
         cast(Any, base).__getattribute__ = lookup
     compat.on_new_workflow(remember)
+    compat.on_legacy_grid(remember_grid)

@@ -131,7 +131,7 @@ class StatePacker(Packer):
             return {"datetime": value.isoformat()}
         if kind is datetime.timedelta:
             return {"timedelta": [value.days, value.seconds, value.microseconds]}
-        if kind is Parameters:
+        if isinstance(value, Parameters):
             return {
                 "Parameters": [
                     value.tensor_type,

@@ -1,0 +1,75 @@
+"""Keeps the state of an app's wrappers of the `Grid`, which a replay may not be able to show their messages."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass
+from typing import Any
+
+from flwr.serverapp import Grid
+
+from .effects import Snapshot, Variables, place_of
+from .state import STRATEGIES, Tracker, is_app_code, is_app_object
+
+_GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
+
+
+@dataclass(frozen=True)
+class State:
+    """The fingerprints of all that a wrapper can change: the tracked values, and the app's variables."""
+
+    tracked: dict[tuple[str, str], Any]
+    variables: Snapshot
+
+
+class Wrappers:
+    """Adds the attributes of wrappers to `shared`, and the closures of their methods to `variables`."""
+
+    def __init__(self, shared: Tracker, variables: Variables) -> None:
+        self._shared = shared
+        self._variables = variables
+        # The latest wrapper of each fit and phase, unless an earlier one has the same.
+        self._known: dict[tuple[int, str], Any] = {}
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the app has a wrapper."""
+        return bool(self._known)
+
+    def track(self, fit_index: int, phase: str, grid: Any) -> None:
+        """Call this for the `grid` of each step."""
+        if any(grid is known for known in self._known.values()) or not (is_app_object(grid) or place_in(grid)):
+            return
+        self._known[fit_index, phase] = grid
+        number = list(self._known).index((fit_index, phase))
+        name = f"grid {number + 1}" if number else "grid"
+
+        layers = [(name, grid)]
+        # The app may have replaced a method of the runtime's own `Grid`.
+        callbacks = list(filter(inspect.isfunction, (getattr(grid, method, None) for method in _GRID_METHODS)))
+        for path, layer in layers:
+            if is_app_object(layer):
+                attributes = vars(layer)
+                self._shared.add_object(
+                    path, layer, [key for key in attributes if isinstance(attributes[key], STRATEGIES)]
+                )
+                members = (value for base in type(layer).__mro__ for value in vars(base).values())
+                callbacks += filter(inspect.isfunction, (*attributes.values(), *members))
+                # A tracker takes every `Grid` for Flower's own.
+                inner = {key: value for key, value in attributes.items() if isinstance(value, Grid)}
+                layers += [(f"{path}.{key}", inner[key]) for key in inner if inner[key] not in dict(layers).values()]
+        self._variables.add_closures(callbacks, f"{name}: ")
+
+    def state(self) -> State:
+        """Return the present state."""
+        return State(self._shared.fingerprints(), self._variables.fingerprints())
+
+    def have_changed(self, before: State) -> bool:
+        """Return whether the state has changed since `before`."""
+        return self._shared.fingerprints() != before.tracked or bool(self._variables.changes(before.variables))
+
+
+def place_in(grid: Any) -> str | None:
+    """Return the app's function through which the messages of `grid` pass, if there is one."""
+    codes = (getattr(getattr(grid, name, None), "__code__", None) for name in _GRID_METHODS)
+    return next((place_of(code) for code in codes if inspect.iscode(code) and is_app_code(code.co_filename)), None)
