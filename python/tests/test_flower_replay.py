@@ -402,7 +402,21 @@ class FaithfulTest(ReplayTest):
         for kills in itertools.combinations(range(1, hosts.requests), 2):
             self.assertEqual(Mortal(answer, 2, kill_at=kills).finish(app), expected, kills)
 
-    def test_a_loop_may_measure_and_copy_the_arrays_of_replies(self) -> None:
+    def test_a_loop_may_aggregate_an_evaluation_after_the_training_that_ran_beside_it(self) -> None:
+        def app(grid: Grid, _: Context) -> list[Any]:
+            averaging = FedAvg()
+            arrays = small()
+            losses = []
+            for at in range(1, 4):
+                training = averaging.configure_train(at, arrays, ConfigRecord(), grid)
+                evaluated = grid.send_and_receive(averaging.configure_evaluate(at, arrays, ConfigRecord(), grid))
+                arrays = averaging.aggregate_train(at, grid.send_and_receive(training))[0]
+                losses.append(averaging.aggregate_evaluate(at, evaluated))
+            return losses
+
+        self.assert_resumes_anywhere(app)
+
+    def test_a_loop_may_measure_copy_and_print_the_arrays_of_replies(self) -> None:
         def app(grid: Grid, _: Context) -> int:
             averaging = FedAvg()
             total_bytes = 0
@@ -411,6 +425,7 @@ class FaithfulTest(ReplayTest):
                 for reply in replies:
                     reply.content["arrays"] = copied = ArrayRecord(dict(reply.content.array_records["arrays"]))
                     total_bytes += copied.count_bytes() + sum(len(array.data) for array in copied.values())
+                    log(logging.DEBUG, f"{reply.content}")
                 averaging.aggregate_train(at, replies)
             return total_bytes
 
@@ -424,11 +439,13 @@ class FaithfulTest(ReplayTest):
                 self.grid = grid
                 self.on_value = on_value
                 self.total = 0.0
+                self.idle_calls = 0
 
             def get_node_ids(self) -> Iterable[int]:
                 return self.grid.get_node_ids()
 
             def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+                self.idle_calls += not (messages := list(messages))
                 return self.grid.push_messages(messages)
 
             def pull_messages(self, *ids: Any, **_: Any) -> Iterable[Message]:
@@ -457,7 +474,7 @@ class FaithfulTest(ReplayTest):
                     arrays = averaging.aggregate_train(at, replies)[0]
             else:
                 averaging.start(outer, arrays, 3)
-            return total, inner.total, outer.total, list(SEEN)
+            return total, inner.total, outer.total, outer.idle_calls, list(SEEN)
 
         for has_loop in (False, True):
             self.assert_resumes_anywhere(functools.partial(app, has_loop=has_loop))

@@ -332,6 +332,12 @@ class OtherCourseTest(StopTest):
             Mortal(add_one, 2).finish(app)
         self.assertIn("After a failover, the job would stop: the app reads the arrays", text.getvalue())
 
+    def test_a_loop_that_aggregates_twice_is_told_so_at_once(self) -> None:
+        app = self.loop(lambda _, arrays, replies: (FedAvg().aggregate_train(1, replies[:0]), arrays)[1])
+        with self.assertRaisesRegex(Refused, "cannot resume from round 4: the app aggregates a round that it has not"):
+            self.fail_over(app, 8)
+        self.assertIn("After a failover, the job could not resume: the app aggregates", self.first_log.getvalue())
+
     def test_a_loop_that_sends_a_replayed_reply_to_a_client_after_the_replay(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             averaging = FedAvg()
@@ -371,7 +377,7 @@ class OtherCourseTest(StopTest):
                 averaging.aggregate_train(at, replies)
             return total
 
-        self.assert_stops(app, r"send_and_receive\(\) in test_flower_stops.py handles the messages", 8)
+        self.assert_stops(app, r"next statement .* send_and_receive\(\) in test_flower_stops.py", 8)
 
     def test_a_legacy_server_that_reads_the_models_of_its_clients(self) -> None:
         class Reads(flwr.server.Server):
@@ -395,7 +401,7 @@ class OtherCourseTest(StopTest):
                 context.strategy.aggregate_fit(at, [(one, one.fit(ins, None, at)) for one, ins in chosen], [])
 
         def app(grid: Grid, context: Context) -> None:
-            legacy = flwr.server.LegacyContext(context, flwr.server.ServerConfig(4))
+            legacy = flwr.server.LegacyContext(context=context, config=flwr.server.ServerConfig(4))
             DefaultWorkflow(own_fit)(grid, legacy)
 
         self.assert_stops(app, r"own_fit\(\) in test_flower_stops.py handles the messages", 8, client.app)

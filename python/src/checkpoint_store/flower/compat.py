@@ -114,7 +114,7 @@ def on_new_workflow(callback: Callable[[LegacyContext], None]) -> None:
     """Call `callback` with every `LegacyContext`, the state of a legacy workflow, that is created from now on."""
     initialize = LegacyContext.__init__
 
-    def observed(context: LegacyContext, *args: Any, **kwargs: Any) -> None:
+    def observed(context: LegacyContext, /, *args: Any, **kwargs: Any) -> None:
         initialize(context, *args, **kwargs)
         callback(context)
 

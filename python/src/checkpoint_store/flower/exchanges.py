@@ -128,10 +128,11 @@ class Exchanges:
 
     def replay(self, step: Step, recorded: Entry | None, model: ArrayRecord) -> list[Message]:
         """Begin `step` and return its messages, if the journal has `recorded` it."""
+        self._open[step.key[0], step.key[2]] = step
         if recorded is None or (result := recorded.get("result")) is None:
+            step.is_recorded = False
             return []
         described, layouts = result
-        self._open[step.key[0], step.key[2]] = step
         step.layout = _layout_of(model)
         messages = [
             Message(self._content_of(body, step, layouts, model), node, kind, ttl=ttl_s, group_id=group_id)
@@ -185,7 +186,7 @@ class Exchanges:
         if step.is_in_loop:
             self._fidelity.foresee(fidelity.READS_ARRAYS, step.job_round)
         elif step.is_recorded:
-            # A replay shows the wrapper no messages, and restores its state instead.
+            # A replay skips the wrapper, and restores its state instead.
             self._give_up(step)
 
     def _content_of(

@@ -38,6 +38,10 @@ READS_ARRAYS = (
     "the app reads the arrays of single messages or replies, which are not stored, and gets zeros instead. "
     "Do that in the strategy's configure_* and aggregate_* methods, and keep the result in an attribute"
 )
+STATE_TOO_EARLY = (
+    "a wrapper of the Grid is skipped, and the loop may use its state before the aggregation restores that. "
+    "Let the aggregation be the next statement after send_and_receive()"
+)
 OTHER_MESSAGES = (
     "{place} does not get the messages of these rounds as they were, so what it writes or prints about them differs. "
     "Keep that in an attribute, and write it after the training"
@@ -187,7 +191,7 @@ class Fidelity:
 
 
 def _is_harmful(foreseen: str) -> bool:
-    if foreseen == READS_ARRAYS or foreseen.endswith(READS_MESSAGES.format(place="")):
+    if foreseen in (READS_ARRAYS, STATE_TOO_EARLY) or foreseen.endswith(READS_MESSAGES.format(place="")):
         return True
     # Older checkpoints use this text for a method's metrics too.
     return foreseen.endswith(UNSTORABLE.partition("{name}")[2]) and "changes its result," not in foreseen

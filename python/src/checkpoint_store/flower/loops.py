@@ -24,13 +24,20 @@ class Relay:
 
 @functools.cache
 def relay_at(file: str, line: int) -> Relay | None:
-    """Describe the function that calls a `configure_*` method at `line`. None if it may read messages or replies."""
+    """Describe the function that calls a `configure_*` method at `line`. None if it needs messages or replies."""
     nodes = _function_at(file, line)
     parents = _parents(nodes)
 
     values: list[ast.AST] = [
         node for node in nodes if isinstance(node, ast.Call) and _callee(node) in _CONFIGURE and _has_line(node, line)
     ]
+    # A checkpoint inside an evaluation needs its replies, because only the aggregation is then left to do.
+    if (
+        any(_callee(value) == "configure_evaluate" for value in values)
+        and _next_aggregation(nodes, line) != "aggregate_evaluate"
+    ):
+        return None
+
     for value in values:
         user = parents[value]
         user = parents[user] if isinstance(user, ast.keyword) else user
@@ -68,6 +75,12 @@ def only_measures(file: str, line: int, attribute: str) -> bool:
         elif _name_of(function) not in _MEASURES:
             return False
     return bool(values)
+
+
+def _next_aggregation(nodes: list[ast.AST], line: int) -> str:
+    calls = [node for node in nodes if isinstance(node, ast.Call) and (node.end_lineno or 0) >= line]
+    calls.sort(key=lambda call: call.lineno)
+    return next((name for name in map(_callee, calls) if name in _AGGREGATE), "")
 
 
 def _has_gap(send: ast.Call, nodes: list[ast.AST]) -> bool:

@@ -1,4 +1,4 @@
-"""Notices when an app reads the values of a client's model. Taking their size or copying them is not a read."""
+"""Notices when an app reads the values of a client's model. To measure, copy or print them is not a read."""
 
 from __future__ import annotations
 
@@ -33,6 +33,9 @@ class _WatchedArray(LazyArray):
             return super().numpy()
         self._on_read()
         return self._array.numpy()
+
+    def __repr__(self) -> str:
+        return super().__repr__() if "data" in vars(self) else repr(self._array)
 
 
 class WatchedParameters(Parameters):

@@ -70,6 +70,10 @@ METHODS = frozenset(
 # The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
 # are not saved with the rest of that state, because the replay rebuilds them.
 _WORKFLOW_RECORDS = ("parameters", "config")
+_UNCONFIGURED = (
+    "the app aggregates a round that it has not configured; "
+    "call a second strategy from the first one's aggregate_train(), or use restore() and save()"
+)
 _PARALLEL_THREADS = (
     "the app runs strategies in parallel threads, whose rounds cannot be told apart in a checkpoint. "
     "Run them one after the other, or as separate jobs"
@@ -260,7 +264,8 @@ class Recorder:
                 return self._start(strategy, call)
             if name == "initialize_parameters":
                 return self._initialize(self._begin(strategy), call)
-            if name not in ("aggregate_train", "aggregate_fit"):
+            # A loop may configure an evaluation before it aggregates the training.
+            if name == "configure_train" or (isinstance(strategy, LegacyStrategy) and name != "aggregate_fit"):
                 self._check_previous_round()
             if name == "evaluate":
                 return self._evaluate(self._fit_of(strategy), call)
@@ -459,7 +464,7 @@ class Recorder:
     def _replay_messages(self, fit: Fit, replay: Replay, phase: str, model: Any, step: Step | None) -> list[Any]:
         """Return the result of a skipped `configure_*` method, such that the app gets that of the aggregation."""
         if not fit.is_legacy:
-            return self.exchanges.replay(step, replay.entries.get(step.key), model) if step and self is active else []
+            return self.exchanges.replay(step, replay.entries.get(step.key), model) if step else []
         if (entry := replay.entries.get(fit.key(f"aggregate_{phase}"))) is None:
             return []
         if not self._has_workflow(fit):
@@ -473,10 +478,11 @@ class Recorder:
     @contextmanager
     def _between_exchanges(self, strategy: Any, phase: str) -> Iterator[None]:
         """Run a `configure_*` or `aggregate_*` method of `strategy` in this."""
+        self._wrappers.skip(False)
         if (step := self.exchanges.unrecorded_step) is None:
             self._before_wrapper = None
         elif self._has_gap and self._before_wrapper and self._wrappers.have_changed(self._before_wrapper):
-            self._foresee(fidelity.READS_MESSAGES.format(place=step.place))
+            self._foresee(fidelity.STATE_TOO_EARLY, [step.place])
         fit = self._last_fit(strategy)
         self.exchanges.before_call(fit.index if fit else len(self._fits), phase)
         try:
@@ -485,6 +491,7 @@ class Recorder:
             if self._current is not None:
                 key = self._current.take_key("replies")
                 self.exchanges.after_call(key, self._replay.entries.get(key) if self._replay else None)
+        self._wrappers.skip(self._replay is not None and self.exchanges.unrecorded_step is not None)
         is_watched = self._replay is None and self._wrappers.is_used and self.exchanges.has_open_step
         self._before_wrapper = self._wrappers.state() if is_watched else None
 
@@ -505,7 +512,7 @@ class Recorder:
     def _aggregate_train(self, fit: Fit, call: Call) -> Any:
         if (replay := self._replay) is not None:
             if not fit.is_replayed:
-                raise self._other_job("the app aggregates a round that it has not configured")
+                raise self._other_job(_UNCONFIGURED)
             aggregate = replay.aggregate_train(fit)
             if replay.is_over:
                 fit.checksum = checksum_of(aggregate[0]) if aggregate[0] else None
@@ -514,6 +521,8 @@ class Recorder:
         if fit.is_replayed:
             self.fidelity.stop_for(fidelity.OTHER_CALLS.format(method=call.name), fit.job_round)
             return None, None
+        if self._round and not fit.round:
+            self._warn(f"After a failover, the job could not resume: {_UNCONFIGURED}")
         replies = sort_replies(fit, call)
         if not fit.is_legacy:
             for reply in filter(lambda reply: reply.has_error(), replies):
@@ -721,7 +730,7 @@ class Recorder:
         before = [tracker.fingerprints() for tracker in trackers]
         variables = self._variables.fingerprints()
         if is_skipped and self._before_wrapper is not None:
-            # The replay gives the wrapper no messages, so what it has done with them is restored with this call.
+            # A replay skips the wrapper, so what it has done is restored with this call.
             before[1] = self._before_wrapper.tracked
             variables = self._before_wrapper.variables
             method = f"a wrapper of the Grid or {method}"

@@ -1,8 +1,11 @@
-"""Keeps the state of an app's wrappers of the `Grid`, which a replay may not be able to show their messages."""
+"""Keeps the state of an app's wrappers of the `Grid`, because a replay skips them in steps that are not recorded."""
 
 from __future__ import annotations
 
+import functools
 import inspect
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,7 +14,8 @@ from flwr.serverapp import Grid
 from .effects import Snapshot, Variables, place_of
 from .state import STRATEGIES, Tracker, is_app_code, is_app_object
 
-_GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
+_SENDING_METHODS = ("send_and_receive", "push_messages")
+_GRID_METHODS = (*_SENDING_METHODS, "pull_messages")
 
 
 @dataclass(frozen=True)
@@ -30,6 +34,8 @@ class Wrappers:
         self._variables = variables
         # The latest wrapper of each fit and phase, unless an earlier one has the same.
         self._known: dict[tuple[int, str], Any] = {}
+        # Removes what `skip()` has put in front of their methods.
+        self._shadows = ExitStack()
 
     @property
     def is_used(self) -> bool:
@@ -60,6 +66,14 @@ class Wrappers:
                 layers += [(f"{path}.{key}", inner[key]) for key in inner if inner[key] not in dict(layers).values()]
         self._variables.add_closures(callbacks, f"{name}: ")
 
+    def skip(self, is_skipped: bool) -> None:
+        """Choose whether a wrapper that is given no messages runs. It could fail, or take that for lost clients."""
+        self._shadows.close()
+        for grid in self._known.values() if is_skipped else ():
+            for name in _SENDING_METHODS:
+                if hasattr(grid, name) and hasattr(grid, "__dict__"):
+                    self._shadows.enter_context(_unless_empty(grid, name))
+
     def state(self) -> State:
         """Return the present state."""
         return State(self._shared.fingerprints(), self._variables.fingerprints())
@@ -67,6 +81,25 @@ class Wrappers:
     def have_changed(self, before: State) -> bool:
         """Return whether the state has changed since `before`."""
         return self._shared.fingerprints() != before.tracked or bool(self._variables.changes(before.variables))
+
+
+@contextmanager
+def _unless_empty(grid: Any, name: str) -> Iterator[None]:
+    method = getattr(grid, name)
+    own = vars(grid).get(name)
+
+    @functools.wraps(method)
+    def send(*args: Any, **kwargs: Any) -> Any:
+        is_empty = any(type(value) is list and not value for value in (*args[:1], kwargs.get("messages")))
+        return [] if is_empty else method(*args, **kwargs)
+
+    vars(grid)[name] = send
+    try:
+        yield
+    finally:
+        del vars(grid)[name]
+        if own is not None:
+            vars(grid)[name] = own
 
 
 def place_in(grid: Any) -> str | None:
