@@ -379,6 +379,31 @@ class OtherCourseTest(StopTest):
 
         self.assert_stops(app, r"next statement .* send_and_receive\(\) in test_flower_stops.py", 8)
 
+    def test_a_wrapper_that_cannot_be_skipped_and_is_confused_without_messages(self) -> None:
+        class Largest:
+            def __init__(self, grid: Grid, is_guarded: bool) -> None:
+                self.grid = grid
+                self.is_guarded = is_guarded
+                self.outages = 0
+
+            def send_and_receive(self, messages: Iterable[Message]) -> list[Message]:
+                replies = list(self.grid.send_and_receive(messages))
+                self.outages += not replies
+                if replies or not self.is_guarded:
+                    first_value_of(replies)
+                return replies
+
+        def app(grid: Grid, _: Context, is_guarded: bool = True) -> None:
+            averaging = FedAvg()
+            largest = Largest(grid, is_guarded)
+            for at in range(1, 7):
+                replies = largest.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid))
+                averaging.aggregate_train(at, replies)
+
+        self.assert_stops(app, "did not change before.* This concerns grid.outages", 8)
+        with self.assertRaisesRegex(Refused, "gets no messages in the replay of round 1, .* IndexError.* empty list"):
+            self.fail_over(functools.partial(app, is_guarded=False), 8)
+
     def test_a_legacy_server_that_reads_the_models_of_its_clients(self) -> None:
         class Reads(flwr.server.Server):
             def fit_round(self, server_round: int, timeout: Any) -> Any:

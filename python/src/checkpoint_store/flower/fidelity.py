@@ -42,6 +42,10 @@ STATE_TOO_EARLY = (
     "a wrapper of the Grid is skipped, and the loop may use its state before the aggregation restores that. "
     "Let the aggregation be the next statement after send_and_receive()"
 )
+RUNS_IDLE = (
+    "a wrapper of the Grid gets no messages, and then changes values that it did not change before. "
+    "Let it return at once if it gets an empty list"
+)
 OTHER_MESSAGES = (
     "{place} does not get the messages of these rounds as they were, so what it writes or prints about them differs. "
     "Keep that in an attribute, and write it after the training"

@@ -31,7 +31,7 @@ from flwr.app import ArrayRecord, Context, Message
 from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
-from ..errors import Refused
+from ..errors import Refused, StoreError
 from . import effects, fidelity, loops, metrics, wrappers
 from .calls import Call, Fit, checksum_of, copy_of, receiver_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
@@ -123,6 +123,9 @@ class Recorder:
         self._before_wrapper: wrappers.State | None = None
         # Whether the app's loop may look at a wrapper's state before the aggregation, which restores it in a replay.
         self._has_gap = False
+        # What has changed in replayed steps without messages. A loop that looks up a wrapper's method before it calls
+        # `configure_*`, as in a nested call, runs that method.
+        self._disturbed: set[str] = set()
         self._generators: Generators | None = None
         self._fits: list[Fit] = []
         self._current: Fit | None = None
@@ -201,6 +204,15 @@ class Recorder:
         if self._replay is not None:
             raise self._other_job(f"the app ends after round {self._round}")
         self.empty_rounds.close()
+
+    def explain(self, error: Exception) -> None:
+        """Call this if the app has raised `error`. The job then fails with the cause, if the replay is to blame."""
+        step = self.exchanges.unrecorded_step
+        if step is not None and self._replay is not None and not isinstance(error, StoreError):
+            self.fidelity.error = self.fidelity.error or Refused(
+                f"{step.place} gets no messages in the replay of round {step.job_round}, and the app fails with "
+                f"{error!r}. Let it pass over an empty list of messages"
+            )
 
     def abandon(self) -> None:
         """Undo what a replay has changed in this process. Call this when the app has exited, even if it failed."""
@@ -479,9 +491,11 @@ class Recorder:
     def _between_exchanges(self, strategy: Any, phase: str) -> Iterator[None]:
         """Run a `configure_*` or `aggregate_*` method of `strategy` in this."""
         self._wrappers.skip(False)
-        if (step := self.exchanges.unrecorded_step) is None:
+        if (step := self.exchanges.unrecorded_step) is None or self._before_wrapper is None:
             self._before_wrapper = None
-        elif self._has_gap and self._before_wrapper and self._wrappers.have_changed(self._before_wrapper):
+        elif self._replay is not None:
+            self._disturbed |= self._wrappers.changes(self._before_wrapper)
+        elif self._has_gap and self._wrappers.changes(self._before_wrapper):
             self._foresee(fidelity.STATE_TOO_EARLY, [step.place])
         fit = self._last_fit(strategy)
         self.exchanges.before_call(fit.index if fit else len(self._fits), phase)
@@ -491,9 +505,9 @@ class Recorder:
             if self._current is not None:
                 key = self._current.take_key("replies")
                 self.exchanges.after_call(key, self._replay.entries.get(key) if self._replay else None)
-        self._wrappers.skip(self._replay is not None and self.exchanges.unrecorded_step is not None)
-        is_watched = self._replay is None and self._wrappers.is_used and self.exchanges.has_open_step
+        is_watched = self._wrappers.is_used and self.exchanges.has_open_step
         self._before_wrapper = self._wrappers.state() if is_watched else None
+        self._wrappers.skip(self._replay is not None and self.exchanges.unrecorded_step is not None)
 
     def _sample(self, fit: Fit, call: Call, step: Step | None, phase: str, **details: Any) -> list[Any]:
         """Call the strategy's `configure_*` method with `random` seeded from the round number.
@@ -844,6 +858,8 @@ class Recorder:
         for name, reason in self._unrestored.items():
             cause = fidelity.NOT_RESTORED.format(name=name, reason=reason)
             self.fidelity.report(cause, [self.stored_round], is_harmful=True)
+        if disturbed := sorted(self._disturbed - self._shared.restored):
+            self.fidelity.report(fidelity.RUNS_IDLE, range(1, self.stored_round + 1), disturbed, is_harmful=True)
         if self._generators is not None and self._generators.reseed(replay.run["generators"]):
             self.fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
         self._last_trained = {fit.index for fit in self._fits if fit.checkpoint == self.stored_round}

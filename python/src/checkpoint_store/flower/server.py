@@ -153,6 +153,9 @@ class Server(Grid):
             with compat.around_polling(self._poll_once):
                 app(self, context)
             self._recorder.close()
+        except Exception as error:
+            self._recorder.explain(error)
+            raise
         finally:
             self._recorder.abandon()
             recorder.active = None

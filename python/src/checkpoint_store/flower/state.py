@@ -279,6 +279,8 @@ class Tracker:
         self._settings: dict[tuple[str, str], Json] = {}
         # The `id()` of each value when it was last packed.
         self._identities: dict[tuple[str, str], int] = {}
+        # The names of the values that a checkpoint has had.
+        self.restored: set[str] = set()
 
     def add_object(self, name: str, owner: Any, ignore: Iterable[str] = ()) -> None:
         """Track the attributes of `owner`, except those named in `ignore`."""
@@ -407,6 +409,7 @@ class Tracker:
                 except LookupError as error:
                     self._unrestored[f"{namespace}.{key}"] = str(error)
                 self._settings.pop((namespace, key), None)
+                self.restored.add(f"{namespace}.{key}")
 
     def _add(self, name: str, ignore: Iterable[str]) -> None:
         self._ignored.update((name, key) for key in ignore)

@@ -78,9 +78,12 @@ class Wrappers:
         """Return the present state."""
         return State(self._shared.fingerprints(), self._variables.fingerprints())
 
-    def have_changed(self, before: State) -> bool:
-        """Return whether the state has changed since `before`."""
-        return self._shared.fingerprints() != before.tracked or bool(self._variables.changes(before.variables))
+    def changes(self, before: State) -> set[str]:
+        """Return the names of the values that have changed since `before`."""
+        tracked = (
+            ".".join(place) for place, now in self._shared.fingerprints().items() if before.tracked.get(place) != now
+        )
+        return {*tracked, *(f"variable.{name}" for name in self._variables.changes(before.variables))}
 
 
 @contextmanager
