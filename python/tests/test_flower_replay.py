@@ -26,6 +26,8 @@ import safetensors.numpy
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.server.workflow import DefaultWorkflow
+from flwr.server.workflow.default_workflows import default_evaluate_workflow, default_fit_workflow
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
@@ -478,6 +480,37 @@ class FaithfulTest(ReplayTest):
 
         for has_loop in (False, True):
             self.assert_resumes_anywhere(functools.partial(app, has_loop=has_loop))
+
+    def test_a_legacy_workflow_keeps_what_it_has_made_of_the_replies(self) -> None:
+        def count_replies_of(workflow: Any, grid: Grid, context: Context) -> int:
+            watched = Mock(wraps=grid)
+            workflow(watched, context)
+            return sum(len(call.args[0]) for call in watched.send_and_receive.call_args_list)
+
+        class Fit:
+            replies = 0
+
+            def __call__(self, grid: Grid, context: Context) -> None:
+                self.replies += (count := count_replies_of(default_fit_workflow, grid, context))
+                arrays = context.state.array_records["parameters"]
+                for name, array in list(arrays.items()):
+                    scaled = np.load(io.BytesIO(array.data)) / (1 + count)
+                    arrays[name] = Array(array.dtype, array.shape, array.stype, Array(scaled).data)
+
+        def app(grid: Grid, context: Context) -> tuple[Any, ...]:
+            def evaluate(*arguments: Any) -> None:
+                evaluated.append(count_replies_of(default_evaluate_workflow, *arguments))
+
+            evaluated: list[int] = []
+            strategy = flwr.server.strategy.FedAvg(**server.legacy_minimum(context))
+            legacy = flwr.server.LegacyContext(context, flwr.server.ServerConfig(3), strategy)
+            DefaultWorkflow(fit := Fit(), evaluate)(grid, legacy)
+            return fit.replies, evaluated, [array.data for array in legacy.state.array_records["parameters"].values()]
+
+        expected = (hosts := Mortal(client.app, 3, config(kind="legacy-api"))).finish(app)
+        self.assertEqual(expected[:2], (9, [3, 3, 3]))
+        for kill_at in range(1, hosts.requests):
+            self.assertEqual(Mortal(client.app, 3, config(kind="legacy-api"), [kill_at]).finish(app), expected, kill_at)
 
     def test_a_wrapper_of_the_legacy_api_keeps_its_state(self) -> None:
         class Meter:

@@ -26,6 +26,7 @@ import flwr.server
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
@@ -418,16 +419,24 @@ class OtherCourseTest(StopTest):
 
         self.assert_stops(app, "reads the arrays of single messages or replies", 8, client.app)
 
-    def test_a_legacy_workflow_of_the_app_that_gets_no_clients(self) -> None:
-        def own_fit(_: Grid, context: Any) -> None:
-            at = context.state["config"]["current_round"]
-            model = ndarrays_to_parameters([np.zeros(2)])
-            if chosen := context.strategy.configure_fit(at, model, context.client_manager):
-                context.strategy.aggregate_fit(at, [(one, one.fit(ins, None, at)) for one, ins in chosen], [])
+    def test_a_legacy_workflow_with_its_own_loop(self) -> None:
+        def own_fit(context: Any) -> None:
+            for at in range(1, 5):
+                chosen = context.strategy.configure_fit(
+                    at, ndarrays_to_parameters([np.zeros(2)]), context.client_manager
+                )
+                if chosen:
+                    context.strategy.aggregate_fit(at, [(one, one.fit(ins, None, at)) for one, ins in chosen], [])
+
+        class Own(DefaultWorkflow):
+            def __call__(self, grid: Grid, context: Context) -> None:
+                super().__call__(grid, context)
+                for node in grid.get_node_ids():
+                    context.client_manager.register(GridClientProxy(node, grid, grid.run.run_id))
+                own_fit(context)
 
         def app(grid: Grid, context: Context) -> None:
-            legacy = flwr.server.LegacyContext(context=context, config=flwr.server.ServerConfig(4))
-            DefaultWorkflow(own_fit)(grid, legacy)
+            Own()(grid, flwr.server.LegacyContext(context=context, config=flwr.server.ServerConfig(0)))
 
         self.assert_stops(app, r"own_fit\(\) in test_flower_stops.py handles the messages", 8, client.app)
 

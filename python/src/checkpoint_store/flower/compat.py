@@ -16,6 +16,7 @@ import flwr
 from flwr.app import Error, Message, Metadata, RecordDict
 from flwr.common import Parameters, config
 from flwr.server import LegacyContext
+from flwr.server.workflow import DefaultWorkflow
 
 NEWEST_TESTED = (1, 47)
 VERSION = tuple(map(int, flwr.__version__.split(".")[:2]))
@@ -121,6 +122,24 @@ def on_new_workflow(callback: Callable[[LegacyContext], None]) -> None:
     LegacyContext.__init__ = observed  # type: ignore[method-assign, assignment]
 
 
+def around_workflows(wrap: Callable[[str, Any], Any]) -> None:
+    """From now on, have `DefaultWorkflow` run what `wrap` makes of the phase and the workflow of each step."""
+    run = DefaultWorkflow.__call__
+
+    def observed(whole: DefaultWorkflow, /, *args: Any, **kwargs: Any) -> None:
+        fit = whole.fit_workflow
+        evaluate = whole.evaluate_workflow
+        whole.fit_workflow = wrap("train", fit)
+        whole.evaluate_workflow = wrap("evaluate", evaluate)
+        try:
+            run(whole, *args, **kwargs)
+        finally:
+            whole.fit_workflow = fit
+            whole.evaluate_workflow = evaluate
+
+    DefaultWorkflow.__call__ = observed  # type: ignore[method-assign, assignment]
+
+
 def on_legacy_grid(callback: Callable[[Any], None]) -> None:
     """Call `callback` with the `Grid` of every run of the legacy API from now on, before its first round."""
     names = vars(importlib.import_module("flwr.server.compat.app_utils"))
@@ -146,6 +165,14 @@ def around_polling(wrapper: Callable[..., list[Message]]) -> Iterator[None]:
         yield
     finally:
         names["send_and_receive"] = poll
+
+
+def workflow_model(context: LegacyContext) -> Parameters:
+    """Return the global model of a legacy workflow."""
+    workflows = importlib.import_module("flwr.server.workflow.default_workflows")
+    record = context.state.array_records[workflows.MAIN_PARAMS_RECORD]
+    model: Parameters = workflows.compat.arrayrecord_to_parameters(record, True)
+    return model
 
 
 def set_workflow_model(context: LegacyContext, model: Parameters) -> None:

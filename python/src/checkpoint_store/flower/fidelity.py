@@ -43,12 +43,12 @@ STATE_TOO_EARLY = (
     "Let the aggregation be the next statement after send_and_receive()"
 )
 RUNS_IDLE = (
-    "a wrapper of the Grid gets no messages, and then changes values that it did not change before. "
+    "a wrapper of the Grid or a workflow gets no messages, and then changes values that it did not change before. "
     "Let it return at once if it gets an empty list"
 )
 OTHER_MESSAGES = (
-    "{place} does not get the messages of these rounds as they were, so what it writes or prints about them differs. "
-    "Keep that in an attribute, and write it after the training"
+    "{place} does not get the messages of these rounds as they were. "
+    "It keeps its state, but what it writes or prints about them differs"
 )
 SENDS_MESSAGES = (
     "the app sends messages of its own, so the clients answer them again, from their present state. "

@@ -32,7 +32,7 @@ from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
-from . import effects, fidelity, loops, metrics, wrappers
+from . import compat, effects, fidelity, loops, metrics, workflows, wrappers
 from .calls import Call, Fit, checksum_of, copy_of, receiver_of, sort_replies
 from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .empty_rounds import EmptyRounds, Errors, main_error
@@ -119,6 +119,7 @@ class Recorder:
         self._shared = Tracker(self._warn, self._unrestored)
         self._shared.add_mapping("variable", self._variables)
         self._wrappers = wrappers.Wrappers(self._shared, self._variables)
+        self._workflows = workflows.Workflows(self._wrappers, self._on_workflow_changes)
         # The state after the last `configure_*` or `aggregate_*` call, if a wrapper may have been at work since.
         self._before_wrapper: wrappers.State | None = None
         # Whether the app's loop may look at a wrapper's state before the aggregation, which restores it in a replay.
@@ -271,6 +272,8 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
+            if self._workflows.postponed is not None:
+                self._workflows.settle()
             call = Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
@@ -296,6 +299,15 @@ class Recorder:
                 return self._record(fit, name, call, replies=sort_replies(fit, call))
 
         return intercepted
+
+    def wrap_workflow(self, phase: str, workflow: Any) -> Any:
+        """Return what a `DefaultWorkflow` should call for each step of `phase`, instead of `workflow`."""
+
+        def intercepted(*args: Any) -> None:
+            self._wrappers.track_workflow(len(self._fits), phase, workflow)
+            self._workflows.run(functools.partial(workflow, *args))
+
+        return intercepted if workflows.is_own(workflow) and not self._is_manual else workflow
 
     # Custom loops.
 
@@ -459,8 +471,8 @@ class Recorder:
         relay = loops.relay_at(code.co_filename, caller.f_lineno) if is_in_loop else None
         if fit.is_legacy:
             fit.has_own_server |= _loop_of(fit, caller) is not None
-            # A `Server` gets stand-ins for the clients, but a workflow gets none.
-            is_in_loop &= self._has_workflow(fit)
+            # A `Server` gets stand-ins for the clients, and a step of a `DefaultWorkflow` gets its state back.
+            is_in_loop &= self._has_workflow(fit) and not self._workflows.is_running
         elif relay and (sender := _value_of(relay.sender, caller)) is not None:
             grid = sender
             is_in_loop = False
@@ -528,6 +540,10 @@ class Recorder:
             if not fit.is_replayed:
                 raise self._other_job(_UNCONFIGURED)
             aggregate = replay.aggregate_train(fit)
+            if self._workflows.is_running and fit.key("workflow") in replay.entries:
+                self._workflows.postponed = functools.partial(
+                    self._restore_workflow, fit, replay, copy_of(aggregate[0])
+                )
             if replay.is_over:
                 fit.checksum = checksum_of(aggregate[0]) if aggregate[0] else None
                 self._resume(replay)
@@ -571,8 +587,33 @@ class Recorder:
             self._deferred.add(fit.index)
         elif self._round > self.stored_round:
             self._deferred.clear()
-            self._checkpoint(key, model)
+            if self._workflows.is_running and self._has_workflow(fit):
+                self._workflows.postponed = functools.partial(self._store_workflow, fit, key)
+            else:
+                self._checkpoint(key, model)
         return aggregate
+
+    def _on_workflow_changes(self, before: wrappers.State) -> None:
+        changes = self._wrappers.changes(before)
+        if self._replay is not None or (self._current and self._current.is_replayed and self._workflows.postponed):
+            self._disturbed |= changes
+        else:
+            self._variables.store(self._variables.changes(before.variables))
+            self._lost += ((self._shared, name, "a workflow's __call__") for name in changes)
+
+    def _store_workflow(self, fit: Fit, key: Key) -> None:
+        model = compat.workflow_model(self.workflow)
+        fit.checksum = checksum_of(model)
+        self._unstored[repr(key)] = model
+        self.checkpoints.add(fit.key("workflow"))
+        self._checkpoint(key, model)
+
+    def _restore_workflow(self, fit: Fit, replay: Replay, model: Parameters) -> None:
+        replay.restore_state(fit)
+        compat.set_workflow_model(self.workflow, model)
+        if replay.is_over:
+            self.checkpoints.release()
+            self._stop_if_disturbed()
 
     def _evaluate(self, fit: Fit, call: Call) -> Any:
         if fit.is_legacy and not fit.round:
@@ -858,8 +899,6 @@ class Recorder:
         for name, reason in self._unrestored.items():
             cause = fidelity.NOT_RESTORED.format(name=name, reason=reason)
             self.fidelity.report(cause, [self.stored_round], is_harmful=True)
-        if disturbed := sorted(self._disturbed - self._shared.restored):
-            self.fidelity.report(fidelity.RUNS_IDLE, range(1, self.stored_round + 1), disturbed, is_harmful=True)
         if self._generators is not None and self._generators.reseed(replay.run["generators"]):
             self.fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
         self._last_trained = {fit.index for fit in self._fits if fit.checkpoint == self.stored_round}
@@ -867,6 +906,12 @@ class Recorder:
             fit.pack_flags()
         self._replay = None
         replay.close()
+        self._stop_if_disturbed()
+
+    def _stop_if_disturbed(self) -> None:
+        if names := sorted(self._disturbed - self._shared.restored):
+            self.fidelity.report(fidelity.RUNS_IDLE, range(1, self.stored_round + 1), names, is_harmful=True)
+        self._disturbed.clear()
         self.fidelity.stop_if_harmed()
 
 

@@ -174,7 +174,6 @@ class Replay:
     def aggregate_train(self, fit: Fit) -> tuple[Any, ...]:
         """Return the round's aggregate and metrics, and restore the state after its aggregation."""
         key = fit.key("aggregate_train")
-        saved = self.run["fits"][fit.index]
         entry = self.skip(fit, "aggregate_train")
         aggregate = self.model(fit, key), *(entry.get("result") or [None])
         fit.checkpoint = entry.checkpoint
@@ -182,15 +181,20 @@ class Replay:
         if entry.get("is_empty"):
             # Its checkpoint has the state of a later round.
             return aggregate
+        self.restore_state(fit)
+        return aggregate
+
+    def restore_state(self, fit: Fit) -> None:
+        """Restore the state of the checkpoint after the last aggregation of `fit`."""
+        saved = self.run["fits"][fit.index]
         if fit.is_exact:
-            about, unpacker = self._checkpoints.read(entry.checkpoint)
+            about, unpacker = self._checkpoints.read(fit.checkpoint)
             for part in ("state", "optimizer"):
                 fit.restore(about.get(f"{part} of {fit.index}", {}), unpacker)
             self._shared.restore(about["shared"], unpacker)
         elif fit.round == saved["round"]:
             # The app may read a flag to decide that the fit is over.
             fit.restore(saved["flags"], StateUnpacker())
-        return aggregate
 
     def aggregate_evaluate(self, fit: Fit, call: Call) -> Any:
         """Return the call's recorded result. If it has written files, first run it again on its stored replies."""

@@ -605,7 +605,11 @@ def _intercept_strategies() -> None:
         if recorder.active is not None:
             recorder.active.legacy_grid = grid
 
+    def wrap(phase: str, workflow: Any) -> Any:
+        return workflow if recorder.active is None else recorder.active.wrap_workflow(phase, workflow)
+
     for base in STRATEGIES:
         cast(Any, base).__getattribute__ = lookup
     compat.on_new_workflow(remember)
     compat.on_legacy_grid(remember_grid)
+    compat.around_workflows(wrap)

@@ -44,15 +44,23 @@ class Wrappers:
 
     def track(self, fit_index: int, phase: str, grid: Any) -> None:
         """Call this for the `grid` of each step."""
-        if any(grid is known for known in self._known.values()) or not (is_app_object(grid) or place_in(grid)):
-            return
-        self._known[fit_index, phase] = grid
-        number = list(self._known).index((fit_index, phase))
-        name = f"grid {number + 1}" if number else "grid"
+        if is_app_object(grid) or place_in(grid):
+            # The app may have replaced a method of the runtime's own `Grid`.
+            methods = (getattr(grid, method, None) for method in _GRID_METHODS)
+            self._add("grid", (fit_index, phase), grid, list(filter(inspect.isfunction, methods)))
 
-        layers = [(name, grid)]
-        # The app may have replaced a method of the runtime's own `Grid`.
-        callbacks = list(filter(inspect.isfunction, (getattr(grid, method, None) for method in _GRID_METHODS)))
+    def track_workflow(self, fit_index: int, phase: str, workflow: Any) -> None:
+        """Keep the state of a legacy workflow of the app in the same way."""
+        self._add("workflow", (fit_index, f"{phase} workflow"), workflow, [workflow])
+
+    def _add(self, noun: str, slot: tuple[int, str], owner: Any, callbacks: list[Any]) -> None:
+        if any(owner is known for known in self._known.values()):
+            return
+        self._known[slot] = owner
+        number = list(self._known).index(slot)
+        name = f"{noun} {number + 1}" if number else noun
+
+        layers = [(name, owner)]
         for path, layer in layers:
             if is_app_object(layer):
                 attributes = vars(layer)
@@ -107,5 +115,7 @@ def _unless_empty(grid: Any, name: str) -> Iterator[None]:
 
 def place_in(grid: Any) -> str | None:
     """Return the app's function through which the messages of `grid` pass, if there is one."""
-    codes = (getattr(getattr(grid, name, None), "__code__", None) for name in _GRID_METHODS)
+    # The methods of a base class often only pass the messages on.
+    names = sorted(_GRID_METHODS, key=lambda name: name not in vars(type(grid)))
+    codes = (getattr(getattr(grid, name, None), "__code__", None) for name in names)
     return next((place_of(code) for code in codes if inspect.iscode(code) and is_app_code(code.co_filename)), None)
