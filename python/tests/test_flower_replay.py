@@ -26,7 +26,7 @@ import safetensors.numpy
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
-from flwr.server.workflow import DefaultWorkflow
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.server.workflow.default_workflows import default_evaluate_workflow, default_fit_workflow
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
@@ -491,7 +491,8 @@ class FaithfulTest(ReplayTest):
             replies = 0
 
             def __call__(self, grid: Grid, context: Context) -> None:
-                self.replies += (count := count_replies_of(default_fit_workflow, grid, context))
+                count = sum(count_replies_of(default_fit_workflow, grid, context) for _ in range(2))
+                self.replies += count
                 arrays = context.state.array_records["parameters"]
                 for name, array in list(arrays.items()):
                     scaled = np.load(io.BytesIO(array.data)) / (1 + count)
@@ -502,15 +503,71 @@ class FaithfulTest(ReplayTest):
                 evaluated.append(count_replies_of(default_evaluate_workflow, *arguments))
 
             evaluated: list[int] = []
-            strategy = flwr.server.strategy.FedAvg(**server.legacy_minimum(context))
+            strategy = flwr.server.strategy.FedAvg(
+                on_fit_config_fn=lambda _: {"replies": fit.replies}, **server.legacy_minimum(context)
+            )
             legacy = flwr.server.LegacyContext(context, flwr.server.ServerConfig(3), strategy)
             DefaultWorkflow(fit := Fit(), evaluate)(grid, legacy)
             return fit.replies, evaluated, [array.data for array in legacy.state.array_records["parameters"].values()]
 
         expected = (hosts := Mortal(client.app, 3, config(kind="legacy-api"))).finish(app)
-        self.assertEqual(expected[:2], (9, [3, 3, 3]))
+        self.assertEqual(expected[:2], (18, [3, 3, 3]))
         for kill_at in range(1, hosts.requests):
             self.assertEqual(Mortal(client.app, 3, config(kind="legacy-api"), [kill_at]).finish(app), expected, kill_at)
+
+    def test_a_legacy_workflow_need_not_cope_without_clients(self) -> None:
+        class Secure(SecAggPlusWorkflow):
+            failed_setups: int
+
+            def setup_stage(self, grid: Grid, context: Any, state: Any) -> bool:
+                is_set_up = super().setup_stage(grid, context, state)
+                self.failed_setups += not is_set_up
+                self.first_node = min(state.active_node_ids)
+                return is_set_up
+
+        def evaluate(_: Grid, context: Any) -> None:
+            at = context.state["config"]["current_round"]
+            model = ndarrays_to_parameters([np.zeros(2)])
+            chosen = context.strategy.configure_evaluate(at, model, context.client_manager)
+            loss, _ = context.strategy.aggregate_evaluate(at, [], [])
+            context.history.add_metrics_distributed(at, {"share": 1 / len(chosen), "has_loss": loss is not None})
+            if at == 2 and len(chosen) == 3:
+                raise LookupError("early stop")
+
+        def app(grid: Grid, context: Context) -> list[Any]:
+            outcomes = []
+            for rounds in (3, 1):
+                strategy = flwr.server.strategy.FedAvg(**server.legacy_minimum(context))
+                legacy = flwr.server.LegacyContext(context, flwr.server.ServerConfig(rounds), strategy)
+                (secure := Secure(3, 2)).failed_setups = 0
+                with suppress(LookupError):
+                    DefaultWorkflow(secure, evaluate)(grid, legacy)
+                outcomes.append((secure.failed_setups, secure.first_node, legacy.history.metrics_distributed))
+            return outcomes
+
+        hosts = Mortal(client.app, 3, config(kind="secagg-plus"))
+        expected = hosts.finish(app)
+        self.assertEqual([len(metrics["share"]) for *_, metrics in expected], [2, 1])
+        with logged() as text:
+            self.assertEqual(hosts.finish(app), expected)
+        self.assertNotIn("did not do before", text.getvalue())
+
+    def test_the_round_of_a_legacy_workflow_that_raises_is_stored_only_if_the_app_goes_on(self) -> None:
+        def app(grid: Grid, context: Context, failing_round: int = 2, caught: Any = ()) -> None:
+            def fit(grid: Grid, context: Any) -> None:
+                default_fit_workflow(grid, context)
+                if context.state["config"]["current_round"] == failing_round:
+                    raise ConnectionError("no tracking server")
+
+            strategy = flwr.server.strategy.FedAvg(**server.legacy_minimum(context))
+            with suppress(caught):
+                DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(3), strategy))
+
+        hosts = Mortal(client.app, 3, config(kind="legacy-api"))
+        self.assertRaises(ConnectionError, hosts.finish, app)
+        self.assertEqual(list(hosts.checkpoints), [1])
+        hosts.finish(functools.partial(app, failing_round=3, caught=ConnectionError))
+        self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
 
     def test_a_wrapper_of_the_legacy_api_keeps_its_state(self) -> None:
         class Meter:

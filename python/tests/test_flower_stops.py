@@ -28,6 +28,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.server.workflow import DefaultWorkflow
+from flwr.server.workflow.default_workflows import default_fit_workflow
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
@@ -418,6 +419,17 @@ class OtherCourseTest(StopTest):
             ServerApp(server_fn=lambda _: components)(grid, context)
 
         self.assert_stops(app, "reads the arrays of single messages or replies", 8, client.app)
+
+    def test_a_step_of_a_legacy_workflow_that_trains_many_rounds(self) -> None:
+        def fit(grid: Grid, context: Any) -> None:
+            for at in range(1, 8):
+                context.state["config"]["current_round"] = at
+                default_fit_workflow(grid, context)
+
+        def app(grid: Grid, context: Context) -> None:
+            DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(1)))
+
+        self.assert_stops(app, "in rounds 5 to 6, the app's workflow handles the messages", 9, client.app)
 
     def test_a_legacy_workflow_with_its_own_loop(self) -> None:
         def own_fit(context: Any) -> None:

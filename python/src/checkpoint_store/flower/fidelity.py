@@ -44,7 +44,7 @@ STATE_TOO_EARLY = (
 )
 RUNS_IDLE = (
     "a wrapper of the Grid or a workflow gets no messages, and then changes values that it did not change before. "
-    "Let it return at once if it gets an empty list"
+    "Let it return at once if the list of messages or of clients is empty"
 )
 OTHER_MESSAGES = (
     "{place} does not get the messages of these rounds as they were. "

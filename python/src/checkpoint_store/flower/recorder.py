@@ -50,6 +50,7 @@ from .state import (
     Tracker,
     is_app_code,
     pack_error,
+    unpack_error,
 )
 
 _T = TypeVar("_T")
@@ -70,6 +71,9 @@ METHODS = frozenset(
 # The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
 # are not saved with the rest of that state, because the replay rebuilds them.
 _WORKFLOW_RECORDS = ("parameters", "config")
+# A failover repeats the rounds that one call of the app's legacy workflow has trained, up to this many.
+_MAX_WORKFLOW_ROUNDS = 4
+_WORKFLOW = "a workflow's __call__"
 _UNCONFIGURED = (
     "the app aggregates a round that it has not configured; "
     "call a second strategy from the first one's aggregate_train(), or use restore() and save()"
@@ -201,6 +205,7 @@ class Recorder:
     def close(self) -> None:
         """Call this when the app has returned. Raises `OtherJob` if it returned before the checkpoint's round."""
         self.fidelity.stop_if_harmed()
+        self._workflows.settle()
         self._check_previous_round()
         if self._replay is not None:
             raise self._other_job(f"the app ends after round {self._round}")
@@ -272,7 +277,11 @@ class Recorder:
             self.fidelity.raise_if_stopped()
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
-            if self._workflows.postponed is not None:
+            results = self._workflows.results
+            self._workflows.results = {}
+            if name in results:
+                return results[name]
+            if not self._workflows.is_running:
                 self._workflows.settle()
             call = Call(name, method, list(args), kwargs)
             if name == "start":
@@ -305,7 +314,9 @@ class Recorder:
 
         def intercepted(*args: Any) -> None:
             self._wrappers.track_workflow(len(self._fits), phase, workflow)
-            self._workflows.run(functools.partial(workflow, *args))
+            history = workflows.HistoryTail(args[1].history)
+            conclude = functools.partial(self._conclude_workflow, phase, history, self._replay)
+            self._workflows.run(functools.partial(workflow, *args), conclude)
 
         return intercepted if workflows.is_own(workflow) and not self._is_manual else workflow
 
@@ -496,7 +507,9 @@ class Recorder:
             return stand_ins(
                 entry, model, phase == "train", lambda: self.fidelity.stop_for(fidelity.READS_ARRAYS, job_round)
             )
-        replay_workflow(self.workflow, fit.round, trains=phase == "train")
+        results = replay_workflow(self.workflow, fit.round, trains=phase == "train")
+        if self._workflows.is_running:
+            self._workflows.results = results
         return []
 
     @contextmanager
@@ -541,6 +554,7 @@ class Recorder:
                 raise self._other_job(_UNCONFIGURED)
             aggregate = replay.aggregate_train(fit)
             if self._workflows.is_running and fit.key("workflow") in replay.entries:
+                self._workflows.is_stored = True
                 self._workflows.postponed = functools.partial(
                     self._restore_workflow, fit, replay, copy_of(aggregate[0])
                 )
@@ -587,26 +601,60 @@ class Recorder:
             self._deferred.add(fit.index)
         elif self._round > self.stored_round:
             self._deferred.clear()
-            if self._workflows.is_running and self._has_workflow(fit):
+            if self._may_postpone(fit):
                 self._workflows.postponed = functools.partial(self._store_workflow, fit, key)
             else:
                 self._checkpoint(key, model)
         return aggregate
 
+    def _may_postpone(self, fit: Fit) -> bool:
+        """Return whether the checkpoint waits for the app's workflow. One that trains many rounds is a loop."""
+        if not (self._workflows.is_running and self._has_workflow(fit)):
+            return False
+        cause = fidelity.READS_MESSAGES.format(place="the app's workflow")
+        if cause not in self.fidelity.foreseen and self._round - self.stored_round <= _MAX_WORKFLOW_ROUNDS:
+            return True
+        self._workflows.postponed = None
+        self._foresee(cause)
+        return False
+
+    def _conclude_workflow(
+        self, phase: str, history: workflows.HistoryTail, replay: Replay | None, error: Exception | None
+    ) -> Exception | None:
+        """Record or restore the outcome of a workflow that has ended with `error`. It has begun in `replay`."""
+        self.fidelity.raise_if_stopped()
+        if self._current is None or isinstance(error, StoreError):
+            return error
+        key = self._current.take_key(f"{phase} workflow")
+        if replay is not None and (entry := replay.entries.get(key)):
+            self._workflows.is_stored = True
+            history.replace(entry.get("history"))
+            return unpack_error(raised, effects.is_mentioned) if (raised := entry.get("raised")) else None
+        if self._replay is None:
+            try:
+                self.checkpoints.add(key, history=history.read(), raised=error and pack_error(error))
+            except TypeError:
+                self._foresee(fidelity.UNSTORABLE.format(method=_WORKFLOW, name="its history"))
+        return error
+
     def _on_workflow_changes(self, before: wrappers.State) -> None:
         changes = self._wrappers.changes(before)
-        if self._replay is not None or (self._current and self._current.is_replayed and self._workflows.postponed):
-            self._disturbed |= changes
+        if self._workflows.is_stored:
+            self._disturbed |= self._shared.undo(changes)
         else:
             self._variables.store(self._variables.changes(before.variables))
-            self._lost += ((self._shared, name, "a workflow's __call__") for name in changes)
+            self._lost += ((self._shared, name, _WORKFLOW) for name in changes)
 
     def _store_workflow(self, fit: Fit, key: Key) -> None:
         model = compat.workflow_model(self.workflow)
         fit.checksum = checksum_of(model)
         self._unstored[repr(key)] = model
         self.checkpoints.add(fit.key("workflow"))
-        self._checkpoint(key, model)
+        if self._workflows.has_raised:
+            # A replay raises the exception again, so store it only if the app catches it, as after an early stop.
+            self._workflows.postponed = functools.partial(self._checkpoint, key, model)
+        else:
+            self._checkpoint(key, model)
 
     def _restore_workflow(self, fit: Fit, replay: Replay, model: Parameters) -> None:
         replay.restore_state(fit)

@@ -125,8 +125,8 @@ def stand_ins(aggregation: Entry, model: Parameters, trains: bool, on_read: OnRe
     return [(client, instruction) for client in clients]
 
 
-def replay_workflow(workflow: Any, server_round: int, trains: bool) -> None:
-    """Do the bookkeeping of a legacy workflow for a replayed round.
+def replay_workflow(workflow: Any, server_round: int, trains: bool) -> dict[str, Any]:
+    """Do the bookkeeping of a legacy workflow for a replayed round, and return the aggregation's result by its name.
 
     Stand-ins would not do, because SecAgg+ needs real clients.
     """
@@ -135,11 +135,13 @@ def replay_workflow(workflow: Any, server_round: int, trains: bool) -> None:
         if model:
             compat.set_workflow_model(workflow, model)
             workflow.history.add_metrics_distributed_fit(server_round=server_round, metrics=metrics)
-    else:
-        loss, metrics = workflow.strategy.aggregate_evaluate(server_round, [], []) or (None, None)
-        if loss is not None:
-            workflow.history.add_loss_distributed(server_round=server_round, loss=loss)
-            workflow.history.add_metrics_distributed(server_round=server_round, metrics=metrics)
+        return {"aggregate_fit": (model, metrics)}
+
+    loss, metrics = workflow.strategy.aggregate_evaluate(server_round, [], []) or (None, {})
+    if loss is not None:
+        workflow.history.add_loss_distributed(server_round=server_round, loss=loss)
+        workflow.history.add_metrics_distributed(server_round=server_round, metrics=metrics)
+    return {"aggregate_evaluate": (loss, metrics)}
 
 
 class SortedClients(dict[str, Any]):

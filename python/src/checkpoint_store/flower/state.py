@@ -290,7 +290,7 @@ class Tracker:
             if (
                 key not in ignore
                 and (isinstance(value, STRATEGIES) or is_plain_object(value))
-                and not self._is_namespace(value)
+                and not self.is_namespace(value)
             ):
                 self._places[f"{name}.{key}"] = name, key
                 self.add_object(f"{name}.{key}", value, ignore)
@@ -411,6 +411,15 @@ class Tracker:
                 self._settings.pop((namespace, key), None)
                 self.restored.add(f"{namespace}.{key}")
 
+    def undo(self, names: set[str]) -> set[str]:
+        """Give the values of these names their initial ones, if no checkpoint has had them. Returns the other names."""
+        initial = {f"{namespace}.{key}": (namespace, key) for namespace, key in self._settings}
+        for namespace, key in (initial[name] for name in names & initial.keys()):
+            mapping = self._namespaces[namespace]
+            value = StateUnpacker().unpack(self._settings[namespace, key], mapping.get(key))
+            mapping[key] = _in_place(mapping.get(key), value)
+        return names - initial.keys()
+
     def _add(self, name: str, ignore: Iterable[str]) -> None:
         self._ignored.update((name, key) for key in ignore)
         self._first_keys[name] = []
@@ -422,9 +431,10 @@ class Tracker:
                 self._settings[name, key] = packed
 
     def _is_tracked(self, namespace: str, key: str, value: Any) -> bool:
-        return not ((namespace, key) in self._ignored or is_stateless(value) or self._is_namespace(value))
+        return not ((namespace, key) in self._ignored or is_stateless(value) or self.is_namespace(value))
 
-    def _is_namespace(self, value: Any) -> bool:
+    def is_namespace(self, value: Any) -> bool:
+        """Return whether the attributes of `value` are tracked."""
         attributes = getattr(value, "__dict__", None)
         return any(attributes is namespace for namespace in self._namespaces.values())
 

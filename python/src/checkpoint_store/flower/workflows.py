@@ -1,17 +1,23 @@
-"""Follows the app's own workflows of Flower's legacy API, which get no clients in a replay.
+"""Follows the app's own steps of a legacy `DefaultWorkflow`, which get no clients in a replay.
 
-Such a workflow goes on after the aggregation. Its round is therefore stored only when it returns, with the state and
-the model that it has left. A replay lets it run, and then restores both.
+Such a workflow goes on after the aggregation, so its round is stored only when it returns. A replay runs it for the
+files that it writes. Whatever it then does, it leaves the state, the model, the history and the exception that it left
+before.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
+
+from flwr.server import History
 
 from .state import is_app_code, is_app_object
 from .wrappers import State, Wrappers
+
+# The attribute of a `History` that has a list of values, and the name of their metric, if any.
+_Series = tuple[str, str | None]
 
 
 def is_own(workflow: Any) -> bool:
@@ -22,39 +28,69 @@ def is_own(workflow: Any) -> bool:
 
 
 class Workflows:
-    """Calls `on_changes` with the state from before a workflow's changes, and then the `postponed` action."""
+    """When a workflow ends, this calls `on_changes` with the state from before it, and takes the `postponed` action."""
 
     def __init__(self, wrappers: Wrappers, on_changes: Callable[[State], None]) -> None:
+        self.is_running = False
         self.postponed: Callable[[], None] | None = None
+        # What the replay's own aggregation has returned, by method. The workflow may call that method too.
+        self.results: dict[str, Any] = {}
+        # Whether the running workflow has ended with an exception, and whether the journal has what it leaves.
+        self.has_raised = self.is_stored = False
         self._wrappers = wrappers
         self._on_changes = on_changes
-        self._before: State | None = None
 
-    @property
-    def is_running(self) -> bool:
-        """Whether the app is in a workflow of its own."""
-        return self._before is not None
-
-    def run(self, workflow: Callable[[], None]) -> None:
-        """Run a workflow. The app may catch its exception, as after an early stop."""
-        self._before = self._wrappers.state()
+    def run(self, workflow: Callable[[], None], conclude: Callable[[Exception | None], Exception | None]) -> None:
+        """Run a workflow. `conclude` gets its exception, and returns the one that the app gets."""
+        before = self._wrappers.state()
+        self.is_running = True
+        raised = None
         try:
-            workflow()
-        except Exception:
-            self.settle()
-            raise
-        else:
+            try:
+                workflow()
+            except Exception as error:
+                raised = error
+            raised = conclude(raised)
+            self.has_raised = raised is not None
+            self._on_changes(before)
             self.settle()
         finally:
-            self._before = None
+            self.results = {}
+            self.is_running = self.has_raised = self.is_stored = False
+        if raised is not None:
+            raise raised
 
     def settle(self) -> None:
-        """Conclude what the running workflow has done so far."""
-        if self._before is None:
-            return
-        self._on_changes(self._before)
+        """Take the `postponed` action, if there is one."""
         action = self.postponed
         self.postponed = None
         if action is not None:
             action()
-        self._before = self._wrappers.state()
+
+
+class HistoryTail:
+    """What is added to `history` from now on."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._lengths = {series: len(values) for series, values in self._lists()}
+
+    def read(self) -> dict[_Series, list[Any]]:
+        """Return the added values."""
+        return {series: tail for series, values in self._lists() if (tail := values[self._lengths.get(series, 0) :])}
+
+    def replace(self, tails: dict[_Series, list[Any]]) -> None:
+        """Replace the added values by a result of `read()`."""
+        for (attribute, metric), values in list(self._lists()):
+            del values[self._lengths.get((attribute, metric), 0) :]
+            if metric is not None and not values:
+                del getattr(self._history, attribute)[metric]
+        for (attribute, metric), tail in tails.items():
+            held = getattr(self._history, attribute)
+            (held if metric is None else held.setdefault(metric, [])).extend(tail)
+
+    def _lists(self) -> Iterator[tuple[_Series, list[Any]]]:
+        for attribute in vars(History()):
+            held = getattr(self._history, attribute)
+            for metric, values in held.items() if isinstance(held, dict) else [(None, held)]:
+                yield (attribute, metric), values

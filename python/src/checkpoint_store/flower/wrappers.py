@@ -91,7 +91,12 @@ class Wrappers:
         tracked = (
             ".".join(place) for place, now in self._shared.fingerprints().items() if before.tracked.get(place) != now
         )
-        return {*tracked, *(f"variable.{name}" for name in self._variables.changes(before.variables))}
+        variables = self._variables.changes(before.variables)
+        # A variable that refers to a wrapper changes with that wrapper's attributes.
+        return {
+            *tracked,
+            *(f"variable.{name}" for name in variables if not self._shared.is_namespace(self._variables[name])),
+        }
 
 
 @contextmanager
