@@ -569,6 +569,46 @@ class FaithfulTest(ReplayTest):
         hosts.finish(functools.partial(app, failing_round=3, caught=ConnectionError))
         self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
 
+    def test_a_legacy_workflow_writes_the_same_files_again(self) -> None:
+        class Saves:
+            best_round = 0
+
+            def __call__(self, grid: Grid, context: Any) -> None:
+                default_fit_workflow(grid, context)
+                at = context.state["config"]["current_round"]
+                arrays = context.state.array_records["parameters"]
+                if at > self.best_round:
+                    self.best_round = at
+                    Path(f"{at}.npy").write_bytes(arrays["0"].data)
+                arrays["0"].data = Array(np.load(io.BytesIO(arrays["0"].data)) / 2).data
+
+        def app(grid: Grid, context: Context) -> dict[str, bytes]:
+            strategy = flwr.server.strategy.FedAvg(**server.legacy_minimum(context))
+            DefaultWorkflow(Saves())(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(5), strategy))
+            return {file.name: file.read_bytes() for file in Path().iterdir()}
+
+        hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
+        with new_host():
+            expected = hosts[0].finish(app)
+        self.assertEqual((self.fail_over(app, 11, hosts[1]), len(expected)), (expected, 5))
+
+    def test_a_strategy_gets_the_replies_in_the_order_that_the_loop_has_chosen(self) -> None:
+        class First(FedAvg):
+            def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                return super().aggregate_train(server_round, list(replies)[:1])
+
+        def app(grid: Grid, _: Context, reverses: bool) -> Any:
+            first = First()
+            messages = first.configure_train(1, small(), ConfigRecord(), grid)
+            ids = {
+                one.metadata.dst_node_id: key for key, one in zip(grid.push_messages(messages), messages, strict=True)
+            }
+            replies = [reply for node in (1002, 1001, 1003) for reply in grid.pull_messages([ids[node]])]
+            return first.aggregate_train(1, replies[::-1] if reverses else replies)[1]["loss"]
+
+        losses = [Mortal(answer, 3).finish(functools.partial(app, reverses=reverses)) for reverses in (False, True)]
+        self.assertEqual(losses, [1, 3])
+
     def test_a_wrapper_of_the_legacy_api_keeps_its_state(self) -> None:
         class Meter:
             def __init__(self, grid: Grid) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import flwr.server
 import numpy as np
@@ -430,6 +430,17 @@ class OtherCourseTest(StopTest):
             DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(1)))
 
         self.assert_stops(app, "in rounds 5 to 6, the app's workflow handles the messages", 9, client.app)
+
+    def test_a_legacy_workflow_that_saves_in_other_rounds_without_clients(self) -> None:
+        def fit(grid: Grid, context: Any) -> None:
+            default_fit_workflow(watched := Mock(wraps=grid), context)
+            if watched.send_and_receive.called or context.state["config"]["current_round"] == 1:
+                Path("best").write_text("model")
+
+        def app(grid: Grid, context: Context) -> None:
+            DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(4)))
+
+        self.assert_stops(app, "in round 2, the app's workflow gets no clients, and saves files", 9, client.app)
 
     def test_a_legacy_workflow_with_its_own_loop(self) -> None:
         def own_fit(context: Any) -> None:

@@ -6,7 +6,7 @@ import copy
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -107,12 +107,15 @@ class Call:
             self.kwargs[self._key(position, names)] = value
 
 
-def sort_replies(fit: Fit, call: Call) -> list[Any]:
-    """Sort the replies by client, so that the rounding of the aggregate does not depend on their order of arrival."""
-    replies: Iterable[Any] = call.get(1, "replies", "results")
-    ordered = sorted(replies, key=lambda reply: str(reply[0].cid) if fit.is_legacy else reply.metadata.src_node_id)
-    call.set(ordered, 1, "replies", "results")
-    return ordered
+def sort_replies(call: Call, is_legacy: bool, is_in_apps_order: Callable[[list[Any]], bool]) -> None:
+    """Sort the replies by client, so that the rounding of the aggregate does not depend on their order of arrival.
+
+    An order that the app has chosen stays, because its strategy may select by it.
+    """
+    replies = list(call.get(1, "replies", "results"))
+    if not is_in_apps_order(replies):
+        replies.sort(key=lambda reply: str(reply[0].cid) if is_legacy else reply.metadata.src_node_id)
+    call.set(replies, 1, "replies", "results")
 
 
 def receiver_of(instruction: Any) -> int:

@@ -205,6 +205,22 @@ def watching_files() -> Iterator[list[str]]:
             written.append(UNKNOWN_FILE)
 
 
+@contextmanager
+def watching_saves(is_watched: Callable[[], bool]) -> Iterator[set[str]]:
+    """Yield a set that gets the files that Python opens in order to replace them, whenever that `is_watched`."""
+    saved = set[str]()
+
+    def listen(path: str, flags: int) -> None:
+        if flags & os.O_ACCMODE != os.O_RDONLY and not flags & os.O_APPEND and is_watched():
+            saved.add(path)
+
+    stop = _listen_to_files(listen)
+    try:
+        yield saved
+    finally:
+        stop()
+
+
 def count_saved(written: Iterable[str]) -> int:
     """Count the files that a call has written, except logs, which stay open."""
     return len(files - _open_files().keys()) if (files := set(written)) else 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import itertools
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
@@ -45,6 +46,8 @@ class Step:
     layout: _Layout = ()
     # How many messages the app has sent on each route of the strategy's messages.
     sent: Counter[_Route] = field(default_factory=Counter)
+    # The ids of the replies that the app has received, in that order.
+    received: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -153,6 +156,7 @@ class Exchanges:
     def add_reply(self, ticket: Ticket, reply: Message) -> None:
         """Record `reply`, which the app is about to receive."""
         step = ticket.step
+        step.received.append(reply.metadata.message_id)
         # The replay skips a strategy's method, and so whatever that has pulled.
         if not step.is_recorded or self._key is None:
             return
@@ -163,6 +167,13 @@ class Exchanges:
         if reply.has_content():
             for name, record in list(reply.content.array_records.items()):
                 reply.content[name] = watch(record, lambda: self._on_read(step))
+
+    def is_reordered(self, replies: list[Any]) -> bool:
+        """Return whether the app has received `replies` in another order."""
+        received = (key for step in self._open.values() for key in step.received)
+        places = {key: place for place, key in enumerate(received)}
+        order = [places.get(reply.metadata.message_id) for reply in replies if isinstance(reply, Message)]
+        return any(first > second for first, second in itertools.pairwise(at for at in order if at is not None))
 
     def take_reply(self, ticket: Ticket) -> RecordDict | Error | None:
         """Return the recorded reply to a message, if it has arrived by this point of the replay."""

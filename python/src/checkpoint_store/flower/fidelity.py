@@ -77,6 +77,10 @@ OTHER_CHOICE = (
     "the app's evaluation gives other results than it did before, and so may have kept or saved another model. "
     "Give all hosts the same test data, and seed the evaluation from the round number"
 )
+OTHER_SAVES = (
+    "the app's workflow gets no clients, and saves files in other rounds than it did before. "
+    "Decide what to save from the aggregated metrics"
+)
 OTHER_EVALUATION = (
     "the app's evaluation gives other results than it did before. It returns the earlier ones, but its files and "
     "variables have the new ones. Give all hosts the same test data, and seed the evaluation from the round number"

@@ -77,6 +77,12 @@ def only_measures(file: str, line: int, attribute: str) -> bool:
     return bool(values)
 
 
+@functools.cache
+def sorts(file: str, line: int) -> bool:
+    """Return whether the function around `line` sorts anything."""
+    return any(_callee(node) in ("sort", "sorted") for node in _function_at(file, line))
+
+
 def _next_aggregation(nodes: list[ast.AST], line: int) -> str:
     calls = [node for node in nodes if isinstance(node, ast.Call) and (node.end_lineno or 0) >= line]
     calls.sort(key=lambda call: call.lineno)

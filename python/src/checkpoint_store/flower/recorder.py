@@ -295,6 +295,12 @@ class Recorder:
                 return self._evaluate(self._fit_of(strategy), call)
 
             phase = "evaluate" if name.endswith("evaluate") else "train"
+            if name.startswith("aggregate"):
+                sort_replies(
+                    call,
+                    isinstance(strategy, LegacyStrategy),
+                    functools.partial(self._is_in_apps_order, sys._getframe(1)),
+                )
             with self._between_exchanges(strategy, phase):
                 if name in ("configure_train", "configure_fit"):
                     return self._configure_train(strategy, call, sys._getframe(1))
@@ -305,7 +311,7 @@ class Recorder:
                     return self._aggregate_train(fit, call)
                 if self._replay is not None:
                     return self._replay.aggregate_evaluate(fit, call)
-                return self._record(fit, name, call, replies=sort_replies(fit, call))
+                return self._record(fit, name, call, replies=call.get(1, "replies", "results"))
 
         return intercepted
 
@@ -315,8 +321,9 @@ class Recorder:
         def intercepted(*args: Any) -> None:
             self._wrappers.track_workflow(len(self._fits), phase, workflow)
             history = workflows.HistoryTail(args[1].history)
-            conclude = functools.partial(self._conclude_workflow, phase, history, self._replay)
-            self._workflows.run(functools.partial(workflow, *args), conclude)
+            with effects.watching_saves(lambda: not self._in_call) as saved:
+                conclude = functools.partial(self._conclude_workflow, phase, history, saved, self._replay)
+                self._workflows.run(functools.partial(workflow, *args), conclude)
 
         return intercepted if workflows.is_own(workflow) and not self._is_manual else workflow
 
@@ -493,6 +500,10 @@ class Recorder:
         place = (_loop_of(fit, caller) if is_in_loop or fit.is_legacy else None) or wrappers.place_in(grid)
         return Step(fit.take_key(f"messages_{phase}"), fit.job_round, place, is_in_loop) if place else None
 
+    def _is_in_apps_order(self, caller: FrameType, replies: list[Any]) -> bool:
+        file = caller.f_code.co_filename
+        return (is_app_code(file) and loops.sorts(file, caller.f_lineno)) or self.exchanges.is_reordered(replies)
+
     def _has_workflow(self, fit: Fit) -> bool:
         return self.workflow is not None and self.workflow.strategy is fit.strategy()
 
@@ -552,12 +563,12 @@ class Recorder:
         if (replay := self._replay) is not None:
             if not fit.is_replayed:
                 raise self._other_job(_UNCONFIGURED)
-            aggregate = replay.aggregate_train(fit)
-            if self._workflows.is_running and fit.key("workflow") in replay.entries:
-                self._workflows.is_stored = True
-                self._workflows.postponed = functools.partial(
-                    self._restore_workflow, fit, replay, copy_of(aggregate[0])
-                )
+            key = fit.key("aggregate_train")
+            is_in_workflow = self._workflows.is_running and fit.key("workflow") in replay.entries
+            aggregate = replay.aggregate_train(fit, is_in_workflow)
+            self._workflows.is_stored = is_in_workflow
+            restore = functools.partial(self._restore_workflow, fit, replay, key)
+            self._workflows.postponed = restore if is_in_workflow else None
             if replay.is_over:
                 fit.checksum = checksum_of(aggregate[0]) if aggregate[0] else None
                 self._resume(replay)
@@ -567,7 +578,7 @@ class Recorder:
             return None, None
         if self._round and not fit.round:
             self._warn(f"After a failover, the job could not resume: {_UNCONFIGURED}")
-        replies = sort_replies(fit, call)
+        replies = call.get(1, "replies", "results")
         if not fit.is_legacy:
             for reply in filter(lambda reply: reply.has_error(), replies):
                 self.errors.setdefault(reply.metadata.src_node_id, (reply.error.reason, True))
@@ -602,6 +613,11 @@ class Recorder:
         elif self._round > self.stored_round:
             self._deferred.clear()
             if self._may_postpone(fit):
+                # The rest of the workflow needs the state of this moment, to write the same files in a replay.
+                packer = StatePacker()
+                states = [self._track(fit).pack(packer, "fit"), self._shared.pack(packer, "shared")]
+                self._keep_changes(key, states, packer)
+                self.checkpoints.add(fit.key("workflow"))
                 self._workflows.postponed = functools.partial(self._store_workflow, fit, key)
             else:
                 self._checkpoint(key, model)
@@ -619,7 +635,12 @@ class Recorder:
         return False
 
     def _conclude_workflow(
-        self, phase: str, history: workflows.HistoryTail, replay: Replay | None, error: Exception | None
+        self,
+        phase: str,
+        history: workflows.HistoryTail,
+        saved: set[str],
+        replay: Replay | None,
+        error: Exception | None,
     ) -> Exception | None:
         """Record or restore the outcome of a workflow that has ended with `error`. It has begun in `replay`."""
         self.fidelity.raise_if_stopped()
@@ -629,10 +650,14 @@ class Recorder:
         if replay is not None and (entry := replay.entries.get(key)):
             self._workflows.is_stored = True
             history.replace(entry.get("history"))
+            if self._workflows.saves_otherwise(len(saved), entry.get("saved") or 0):
+                self.fidelity.stop_for(fidelity.OTHER_SAVES, self._round)
             return unpack_error(raised, effects.is_mentioned) if (raised := entry.get("raised")) else None
         if self._replay is None:
             try:
-                self.checkpoints.add(key, history=history.read(), raised=error and pack_error(error))
+                self.checkpoints.add(
+                    key, history=history.read(), saved=len(saved) or None, raised=error and pack_error(error)
+                )
             except TypeError:
                 self._foresee(fidelity.UNSTORABLE.format(method=_WORKFLOW, name="its history"))
         return error
@@ -648,20 +673,21 @@ class Recorder:
     def _store_workflow(self, fit: Fit, key: Key) -> None:
         model = compat.workflow_model(self.workflow)
         fit.checksum = checksum_of(model)
-        self._unstored[repr(key)] = model
-        self.checkpoints.add(fit.key("workflow"))
+        self._unstored[f"model after {key}"] = model
         if self._workflows.has_raised:
             # A replay raises the exception again, so store it only if the app catches it, as after an early stop.
             self._workflows.postponed = functools.partial(self._checkpoint, key, model)
         else:
             self._checkpoint(key, model)
 
-    def _restore_workflow(self, fit: Fit, replay: Replay, model: Parameters) -> None:
+    def _restore_workflow(self, fit: Fit, replay: Replay, key: Key) -> None:
         replay.restore_state(fit)
-        compat.set_workflow_model(self.workflow, model)
+        if (model := replay.model_after_workflow(key)) is not None:
+            compat.set_workflow_model(self.workflow, model)
+            fit.checksum = checksum_of(model)
         if replay.is_over:
             self.checkpoints.release()
-            self._stop_if_disturbed()
+            self._stop_if_unrestored()
 
     def _evaluate(self, fit: Fit, call: Call) -> Any:
         if fit.is_legacy and not fit.round:
@@ -854,11 +880,14 @@ class Recorder:
                     else:
                         self._rebuilt.note_unstored(lost)
                 if any(changes) and name != "aggregate_train" and self._round:
-                    # Copy the arrays now, because later calls may change them in place.
-                    self._unstored[f"changes of {key}"] = [
-                        json.dumps(changes),
-                        bytes(packer.take_file()) if packer.sources else None,
-                    ]
+                    self._keep_changes(key, changes, packer)
+
+    def _keep_changes(self, key: Key, changes: list[Json], packer: StatePacker) -> None:
+        # Copy the arrays now, because later calls may change them in place.
+        self._unstored[f"changes of {key}"] = [
+            json.dumps(changes),
+            bytes(packer.take_file()) if packer.sources else None,
+        ]
 
     def _checkpoint(self, key: Key, model: Any) -> None:
         # What a strategy holds only during a round, as Flower's privacy wrappers do, is not needed afterwards.
@@ -944,9 +973,6 @@ class Recorder:
 
     def _resume(self, replay: Replay) -> None:
         """End the replay. It stops for what it has found only now, so that the app's files are up to date."""
-        for name, reason in self._unrestored.items():
-            cause = fidelity.NOT_RESTORED.format(name=name, reason=reason)
-            self.fidelity.report(cause, [self.stored_round], is_harmful=True)
         if self._generators is not None and self._generators.reseed(replay.run["generators"]):
             self.fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
         self._last_trained = {fit.index for fit in self._fits if fit.checkpoint == self.stored_round}
@@ -954,9 +980,13 @@ class Recorder:
             fit.pack_flags()
         self._replay = None
         replay.close()
-        self._stop_if_disturbed()
+        self._stop_if_unrestored()
 
-    def _stop_if_disturbed(self) -> None:
+    def _stop_if_unrestored(self) -> None:
+        for name, reason in self._unrestored.items():
+            cause = fidelity.NOT_RESTORED.format(name=name, reason=reason)
+            self.fidelity.report(cause, [self.stored_round], is_harmful=True)
+        self._unrestored.clear()
         if names := sorted(self._disturbed - self._shared.restored):
             self.fidelity.report(fidelity.RUNS_IDLE, range(1, self.stored_round + 1), names, is_harmful=True)
         self._disturbed.clear()

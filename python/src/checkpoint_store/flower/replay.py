@@ -171,8 +171,11 @@ class Replay:
         if self.skip(fit, "configure_train").get("checksum") != checksum_of(model) and fit.is_exact:
             self._fidelity.find(fidelity.OTHER_MODEL, fit.job_round, is_harmful=True)
 
-    def aggregate_train(self, fit: Fit) -> tuple[Any, ...]:
-        """Return the round's aggregate and metrics, and restore the state after its aggregation."""
+    def aggregate_train(self, fit: Fit, is_in_workflow: bool) -> tuple[Any, ...]:
+        """Return the round's aggregate and metrics, and restore the state after its aggregation.
+
+        If it `is_in_workflow`, its checkpoint is from when that workflow returned.
+        """
         key = fit.key("aggregate_train")
         entry = self.skip(fit, "aggregate_train")
         aggregate = self.model(fit, key), *(entry.get("result") or [None])
@@ -181,8 +184,16 @@ class Replay:
         if entry.get("is_empty"):
             # Its checkpoint has the state of a later round.
             return aggregate
-        self.restore_state(fit)
+        if not is_in_workflow:
+            self.restore_state(fit)
         return aggregate
+
+    def model_after_workflow(self, key: Key) -> Any:
+        """Return the model that the app's workflow has left after the aggregation `key`, if that round was kept."""
+        if not self._is_kept(entry := self.entries[key]):
+            return None
+        about, unpacker = self._checkpoints.read(entry.checkpoint)
+        return unpacker.unpack(about.get(f"model after {key}"))
 
     def restore_state(self, fit: Fit) -> None:
         """Restore the state of the checkpoint after the last aggregation of `fit`."""

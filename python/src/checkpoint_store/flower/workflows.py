@@ -39,6 +39,7 @@ class Workflows:
         self.has_raised = self.is_stored = False
         self._wrappers = wrappers
         self._on_changes = on_changes
+        self._has_saved = self._has_differed = False
 
     def run(self, workflow: Callable[[], None], conclude: Callable[[Exception | None], Exception | None]) -> None:
         """Run a workflow. `conclude` gets its exception, and returns the one that the app gets."""
@@ -59,6 +60,15 @@ class Workflows:
             self.is_running = self.has_raised = self.is_stored = False
         if raised is not None:
             raise raised
+
+    def saves_otherwise(self, count: int, original_count: int) -> bool:
+        """Note how many files a replayed workflow has saved, and return whether one may be the wrong one.
+
+        That is not so if the replay saves none at all.
+        """
+        self._has_saved |= count > 0
+        self._has_differed |= count != original_count
+        return self._has_saved and self._has_differed
 
     def settle(self) -> None:
         """Take the `postponed` action, if there is one."""
