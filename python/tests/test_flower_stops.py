@@ -434,13 +434,13 @@ class OtherCourseTest(StopTest):
     def test_a_legacy_workflow_that_saves_in_other_rounds_without_clients(self) -> None:
         def fit(grid: Grid, context: Any) -> None:
             default_fit_workflow(watched := Mock(wraps=grid), context)
-            if watched.send_and_receive.called or context.state["config"]["current_round"] == 1:
+            if watched.send_and_receive.called or context.state["config"]["current_round"] == 2:
                 Path("best").write_text("model")
 
         def app(grid: Grid, context: Context) -> None:
-            DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(4)))
+            DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(5)))
 
-        self.assert_stops(app, "in round 2, the app's workflow gets no clients, and saves files", 9, client.app)
+        self.assert_stops(app, "in round 3, the app's workflow gets no clients, and saves files", 12, client.app)
 
     def test_a_legacy_workflow_with_its_own_loop(self) -> None:
         def own_fit(context: Any) -> None:

@@ -39,7 +39,7 @@ class Workflows:
         self.has_raised = self.is_stored = False
         self._wrappers = wrappers
         self._on_changes = on_changes
-        self._has_saved = self._has_differed = False
+        self._has_saved = False
 
     def run(self, workflow: Callable[[], None], conclude: Callable[[Exception | None], Exception | None]) -> None:
         """Run a workflow. `conclude` gets its exception, and returns the one that the app gets."""
@@ -64,11 +64,11 @@ class Workflows:
     def saves_otherwise(self, count: int, original_count: int) -> bool:
         """Note how many files a replayed workflow has saved, and return whether one may be the wrong one.
 
-        That is not so if the replay saves none at all.
+        A file that it leaves out is only missing, unless it has saved an earlier one, which then stays in its place.
         """
+        is_stale = self._has_saved and count < original_count
         self._has_saved |= count > 0
-        self._has_differed |= count != original_count
-        return self._has_saved and self._has_differed
+        return is_stale or count > original_count
 
     def settle(self) -> None:
         """Take the `postponed` action, if there is one."""
