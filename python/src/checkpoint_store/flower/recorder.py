@@ -1,6 +1,7 @@
 """Checkpoints an unmodified ServerApp by intercepting the public methods of its strategies.
 
-A checkpoint is written when a round has been aggregated, before any client sees the result.
+A checkpoint is written when a round has been aggregated, before any client sees the result. In the app's own legacy
+workflow, it waits until that returns.
 
 After a failover, the app starts again from its first line, and the stored rounds are *replayed*. The `configure_*` and
 `aggregate_*` methods are *skipped*: the former return no messages, unless the app looks at them, and the latter
@@ -560,10 +561,10 @@ class Recorder:
         return messages
 
     def _aggregate_train(self, fit: Fit, call: Call) -> Any:
+        key = fit.key("aggregate_train")
         if (replay := self._replay) is not None:
             if not fit.is_replayed:
                 raise self._other_job(_UNCONFIGURED)
-            key = fit.key("aggregate_train")
             is_in_workflow = self._workflows.is_running and fit.key("workflow") in replay.entries
             aggregate = replay.aggregate_train(fit, is_in_workflow)
             self._workflows.is_stored = is_in_workflow
@@ -588,7 +589,6 @@ class Recorder:
         elif fit.awaited:
             self.empty_rounds.clear()
         fit.awaited = set()
-        key = fit.key("aggregate_train")
         aggregate = self._record(fit, "aggregate_train", call, replies=replies, is_empty=is_empty or None)
         if aggregate[0] is None and self.errors:
             log.warning(
