@@ -569,6 +569,18 @@ class FaithfulTest(ReplayTest):
         hosts.finish(functools.partial(app, failing_round=3, caught=ConnectionError))
         self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
 
+    def test_the_round_in_which_a_legacy_workflow_exits_with_success_is_stored(self) -> None:
+        def fit(grid: Grid, context: Any) -> None:
+            default_fit_workflow(grid, context)
+            raise SystemExit(0)
+
+        def app(grid: Grid, context: Context) -> None:
+            DefaultWorkflow(fit)(grid, flwr.server.LegacyContext(context, flwr.server.ServerConfig(3)))
+
+        hosts = Mortal(client.app, 3, config(kind="legacy-api"))
+        self.assertRaises(SystemExit, hosts.finish, app)
+        self.assertEqual(list(hosts.checkpoints), [1])
+
     def test_a_legacy_workflow_writes_the_same_files_again(self) -> None:
         class Saves:
             best_round = 0

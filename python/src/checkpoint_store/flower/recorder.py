@@ -206,11 +206,15 @@ class Recorder:
     def close(self) -> None:
         """Call this when the app has returned. Raises `OtherJob` if it returned before the checkpoint's round."""
         self.fidelity.stop_if_harmed()
-        self._workflows.settle()
+        self.store_postponed()
         self._check_previous_round()
         if self._replay is not None:
             raise self._other_job(f"the app ends after round {self._round}")
         self.empty_rounds.close()
+
+    def store_postponed(self) -> None:
+        """Write the checkpoint that has waited for a workflow. Call this if the app exits with success."""
+        self._workflows.settle()
 
     def explain(self, error: Exception) -> None:
         """Call this if the app has raised `error`. The job then fails with the cause, if the replay is to blame."""

@@ -153,6 +153,10 @@ class Server(Grid):
             with compat.around_polling(self._poll_once):
                 app(self, context)
             self._recorder.close()
+        except SystemExit as error:
+            if not error.code:
+                self._recorder.store_postponed()
+            raise
         except Exception as error:
             self._recorder.explain(error)
             raise
